@@ -1,7 +1,21 @@
-"""A rank's side of the snapshot manager: slots to write, images to read.
+"""A rank's connection to its node's snapshot manager: it gets slots to write, and images to read.
 
-Everything that matters lies in shared memory, so a dead manager stops nobody: the maps stay valid,
-a slot that was granted ahead can still be written, and the next call finds the new manager.
+A *slot* is shared memory that holds one *image*, which is one rank's part of one snapshot. In
+names, ``version`` identifies a snapshot, and ``epoch`` counts the job's generations. ``ranks.py``
+is the other end of the connection.
+
+The capture engine (``checkpoint/capture/engine.py``) takes a snapshot with these calls:
+
+1. :meth:`~SnapshotClient.reserve` maps the slots, at first and whenever the state grows.
+2. :meth:`~SnapshotClient.begin` returns a slot to write. The manager has usually granted that slot
+   *ahead*, in step 4 of the previous snapshot, so the training thread sends no message.
+3. :meth:`~SnapshotClient.begun` tells the manager which snapshot the slot is for.
+4. :meth:`~SnapshotClient.sealed` reports that the image is complete. The answer grants the next
+   slot.
+
+The manager's death does not stop a rank, because the snapshots are in shared memory. The mappings
+stay valid, a slot that was granted ahead can still be written, and the next request connects to the
+new manager.
 """
 
 from __future__ import annotations
@@ -56,20 +70,29 @@ from ftrain.snapshot.protocol.schedule import Schedule, ScheduleStatus, Wish
 
 UNAVAILABLE = "snapshot manager unavailable"
 
-_START_S_MAX = 20.0  # until a manager listens
+_START_S_MAX = 20.0  # how long a new rank waits for a manager to listen
+# Timeouts for the answers to Begin, ImageSealed and ClientHello.
 _BEGIN_S_MAX = 1.0
 _SEALED_S_MAX = 2.0
 _GREETING_S_MAX = 0.2
-_ABSENT_S_MAX = 0.01  # once the manager was found missing, until it answers again
-_PROBE_S_MAX, _PROBE_EVERY_S = 0.2, 2.0  # on a busy host, reconnecting takes longer than that
-_TOLD_MAX = 8  # damaged images that one message names
+# After the manager has failed to answer, requests get a much shorter timeout, so that a missing
+# manager does not slow down every step. On a busy host that is too short for reconnecting, so every
+# _PROBE_EVERY_S one request gets _PROBE_S_MAX.
+_ABSENT_S_MAX = 0.01
+_PROBE_S_MAX = 0.2
+_PROBE_EVERY_S = 2.0
+_REPORTED_DAMAGE_MAX = 8  # damaged images that one Repaired message names
+# The pause between attempts to connect doubles from the first value up to the second.
 _RETRY_S_MIN = 0.002
 _RETRY_S_MAX = 0.05
 
 
 @dataclass(frozen=True, slots=True)
 class FinishRequest:
-    """Finish the dead ``rank``'s image of ``version``: ``buffer`` is its slot, writable."""
+    """The manager's request to complete the image of ``version`` that the dead ``rank`` began.
+
+    ``buffer`` is a writable mapping of the dead rank's slot.
+    """
 
     version: VersionId
     rank: int
@@ -78,7 +101,10 @@ class FinishRequest:
 
 @dataclass(frozen=True, slots=True)
 class OpenedImage:
-    """One image of a version; ``whole`` False: it holds the small section only."""
+    """One rank's image of a snapshot, mapped read-only.
+
+    If ``whole`` is False, the image holds only the non-sharded state of another node's rank.
+    """
 
     rank: int
     whole: bool
@@ -86,27 +112,35 @@ class OpenedImage:
 
 
 class Unlocked:
-    """A :class:`Lock` that pins nothing."""
+    """A :class:`Lock` that pins nothing, for a client whose slots no GPU copies to."""
 
     def __init__(self, view: memoryview) -> None: ...
 
     def release(self) -> None:
-        """There is nothing to release."""
+        """Do nothing, because nothing was pinned."""
 
 
 class _Slot:
-    """This process's map of a slot.  It can be written before it is populated or pinned."""
+    """This process's mapping of a slot.
+
+    The mapping is prepared in pieces. *Populating* a piece enters its pages into the page table, so
+    that writing causes no page faults. *Pinning* it lets a GPU copy to it asynchronously. Both only
+    save time: the slot can be written before either is done.
+    """
 
     def __init__(self, fd: int, lock_pages: Callable[[memoryview], Lock]) -> None:
         status = os.fstat(fd)
-        self.inode = status.st_ino
-        self.view = view = map_fd(fd, status.st_size)
-        self.pins = PinnedPieces(view, lock_pages)
-        self._unpopulated = deque(piece_ranges(0, view.nbytes))
+        self.inode = status.st_ino  # tells this memfd from a later one with the same slot number
+        self.view = map_fd(fd, status.st_size)
+        self.pins = PinnedPieces(self.view, lock_pages)
+        self._unpopulated = deque(piece_ranges(0, self.view.nbytes))  # (start, stop) of each piece
         self._is_one_piece = len(self._unpopulated) == 1
 
     def enter(self) -> None:
-        """Populate it.  Waits for the pinning of one piece at most."""
+        """Populate the whole slot, and pin it if it has only one piece.
+
+        Pinning more would keep a snapshot waiting, so :meth:`enter_more` does that later.
+        """
         while self._populate_next():
             pass
         if self._is_one_piece:
@@ -119,6 +153,7 @@ class _Slot:
             self.pins.pin_next()
 
     def _populate_next(self) -> bool:
+        """Populate one piece, or return False if none is left. Two threads may call it at once."""
         try:
             start, stop = self._unpopulated.popleft()
         except IndexError:
@@ -128,15 +163,20 @@ class _Slot:
 
 
 class SnapshotClient:
-    """One rank's connection to its node's snapshot manager. Usable from several threads.
+    """One rank's connection to its node's snapshot manager.
 
-    ``denied`` says why :meth:`begin` last returned None.  ``lock_pages`` is given each piece of
-    a slot (see :meth:`enter_more`); what it returns is released before the memory goes.
+    The rank's ``SnapshotBackend`` owns it. The training thread, the capture thread and the thread
+    that prepares slots all call it, and a lock allows one request at a time. The client has no
+    thread of its own, so the manager's unrequested messages are handled only during a request,
+    :meth:`poll` or :meth:`refresh`.
 
-    A long request waits for as long as the manager reports progress, and ``on_progress`` is called
-    with each report.
+    The constructor connects. It raises PeerLostError if no manager answers, and StateError if the
+    manager refuses the rank, which then belongs to an earlier generation or another node.
 
-    Raises PeerLostError when no manager answers, StateError when it does not want this rank.
+    Args:
+        socket_path: where the manager listens. A restarted manager uses the same path.
+        epoch: the generation that this rank belongs to.
+        lock_pages: pins one piece of a slot. Its result is released before the slot is unmapped.
     """
 
     def __init__(
@@ -149,15 +189,20 @@ class SnapshotClient:
         node: int,
         lock_pages: Callable[[memoryview], Lock] = Unlocked,
     ) -> None:
-        self.denied = ""
-        self.parity_wanted = -1  # the step whose snapshot gets parity, whatever the interval
-        self.urgent = False  # a stop or a swap waits for the next snapshot that must not be skipped
-        self.on_new_slot: Callable[[], None] = lambda: None  # one that was not reserved
-        self.schedule_status = ScheduleStatus()
-        self.schedules: deque[Schedule] = deque()  # that have arrived, for the caller to take
+        # The owner sets these. The snapshot of step `parity_wanted` gets parity whatever the
+        # interval (-1: none does). `urgent` says that a stop or a swap waits for the next snapshot.
+        self.parity_wanted = -1
+        self.urgent = False
+        # Called when a grant brings a slot that reserve() has not mapped, such as a borrowed one.
+        self.on_new_slot: Callable[[], None] = lambda: None
+        # Called whenever the manager reports progress on a long request.
         self.on_progress: Callable[[], None] = lambda: None
-        self._probe_at_s = 0.0  # when a missing manager gets more time again
-        self._progress_s = 0.0  # of the newest report
+
+        # The owner reads these.
+        self.denied = ""  # why begin() last returned None
+        self.schedule_status = ScheduleStatus()
+        self.schedules: deque[Schedule] = deque()  # new schedules, until the pacer pops them
+
         self._lock_pages = lock_pages
         self._path = socket_path
         self._rank = rank
@@ -165,28 +210,42 @@ class SnapshotClient:
         self._epoch = epoch
         self._node = node
         self._numa_node = bound_numa_node()
+
         self._lock = threading.RLock()
         self._socket: LocalSocket | None = None
-        self._requests = 0
-        self._slots: dict[int, _Slot] = {}  # replaced, never changed: other threads read it
-        self._count = 0  # of the slots that it is to have; 0: unknown
-        self._freed: list[_Slot] | None = None  # to be unpinned; None: no SlotsUnmapped is due
-        self._slot = -1  # this rank's to write, granted ahead or for `_writing`
-        self._writing: VersionId | None = None
-        self._unsaid = False  # the manager was not told of `_writing`
-        self._newest: VersionId | None = None  # ever begun
-        self._tasks: deque[tuple[FinishTask, list[int]]] = deque()  # with its descriptors
-        self._absent = False
-        self._granted_step = -1  # of the newest snapshot that got a slot
+        self._last_request = 0  # each request has a number, which its answer repeats
+        self._is_manager_absent = False  # it failed to answer, and has not answered since
+        self._next_probe_s = 0.0  # when an absent manager next gets _PROBE_S_MAX
+        self._last_progress_s = 0.0  # when the manager last reported progress
+        self._finish_tasks: deque[tuple[FinishTask, list[int]]] = deque()  # with their descriptors
+
+        # The slots by number. Other threads read the dict without the lock, so it is replaced and
+        # never changed.
+        self._slots: dict[int, _Slot] = {}
+        self._planned_slots = 0  # how many slots the memory plan gives this rank; 0: unknown
+        # Slots that the manager has freed, and that poll() has yet to unpin. Any list, even an
+        # empty one, means that the manager is owed a SlotsUnmapped.
+        self._freed: list[_Slot] | None = None
+        self._granted_slot = -1  # the slot that this rank may write; -1: none
+        self._writing: VersionId | None = None  # the snapshot in it; None: it was granted ahead
+        self._is_begin_unsent = False  # begun() has yet to tell the manager of `_writing`
+        self._newest_begun: VersionId | None = None  # even if it got no slot
+        self._granted_step = -1  # the step of the newest snapshot that got a slot
+
         self._parity = ParityStatus()
         self._parity_changed = threading.Condition()
+
         with self._lock:
             self._connect(time.monotonic() + _START_S_MAX, greeting_s=SILENCE_S_MAX)
 
     # ------------------------------------------------------------ writing
 
     def reserve(self, image_bytes: int) -> None:
-        """Map slots of at least ``image_bytes``; raises MemoryShortError or PeerLostError."""
+        """Make sure that this rank has mapped slots of at least ``image_bytes``.
+
+        Allocating them can take long, and the call waits for as long as the manager reports
+        progress. Raises MemoryShortError if they don't fit, or PeerLostError without a manager.
+        """
         with self._lock:
             if self._slots and all(s.view.nbytes >= image_bytes for s in self._slots.values()):
                 return
@@ -201,26 +260,30 @@ class SnapshotClient:
 
     @property
     def lean(self) -> bool:
-        """Whether no slot is free until parity protects this rank's newest snapshot."""
+        """Whether the rank is in lean mode, where each snapshot waits for the last one's parity."""
         return self._parity.needed and self.has_two_slots
 
     @property
     def has_two_slots(self) -> bool:
-        """Whether the rank is to have no more than the fewest slots that work."""
-        return 0 < (self._count or len(self._slots)) <= LEAN_SLOTS
+        """Whether the memory plan gives the rank at most two slots, the fewest that work."""
+        return 0 < (self._planned_slots or len(self._slots)) <= LEAN_SLOTS
 
     @property
     def needs_parity(self) -> bool:
-        """Whether the newest committed snapshot has data on too few nodes."""
+        """Whether the newest committed snapshot has data on too few nodes to do without parity."""
         return self._parity.needed
 
     @property
     def slot_bytes(self) -> int:
-        """The size of the largest slot."""
+        """The size of the largest slot; 0 before :meth:`reserve`."""
         return max((slot.view.nbytes for slot in self._slots.values()), default=0)
 
     def open_block(self, nbytes: int, fresh: bool) -> memoryview:
-        """Map this rank's frozen block (see :class:`OpenBlock`); raises as :meth:`reserve`."""
+        """Map and return the block that holds this rank's frozen tensors for all its snapshots.
+
+        That is the rank's newest block if it has ``nbytes`` and ``fresh`` is False, or else a new
+        one. Raises the same errors as :meth:`reserve`.
+        """
         with self._lock:
             _, fds = self._call(OpenBlock(0, nbytes, fresh), Reserved, SILENCE_S_MAX)
         try:
@@ -231,140 +294,173 @@ class SnapshotClient:
         return view
 
     def begin(self, version: VersionId, wait_s: float | None = None) -> memoryview | None:
-        """A writable slot for ``version``, or None (see ``denied``). Usually without any wait; with
-        ``wait_s`` another manager may come up meanwhile, and in lean mode a slot is waited for.
+        """Return a writable slot for the snapshot ``version``, or None if it has to be skipped.
 
-        To be followed by :meth:`begun` once the image in it is begun.
+        The training thread calls it at a step boundary. If a slot was granted ahead, it returns at
+        once; otherwise it asks the manager. After None, ``denied`` has the reason. Call
+        :meth:`begun` once the image's header is in the slot.
+
+        Args:
+            wait_s: given for a snapshot that must not be skipped. The call then waits this long for
+                a restarted manager, and in lean mode the manager waits for a slot to become free.
         """
         with self._lock:
             if not self._slots:
                 raise StateError("begin() before reserve(): there is no slot to write to")
-            if self._newest is not None and version <= self._newest:
-                self.denied = f"out of order: step {self._newest.step} was begun before"
+            if self._newest_begun is not None and version <= self._newest_begun:
+                self.denied = f"out of order: step {self._newest_begun.step} was begun before"
                 return None
-            self._newest = version
-            if self._slot >= 0:
-                self._writing, self._unsaid = version, True
+            self._newest_begun = version
+
+            if self._granted_slot >= 0:  # it was granted ahead
+                self._writing = version
+                self._is_begin_unsent = True
                 self._granted_step = version.step
-                return self._slots[self._slot].view
+                return self._slots[self._granted_slot].view
+
             try:
                 answer, fds = self._call(
                     Begin(0, version, required=wait_s is not None, urgent=self.urgent),
                     (Granted, Denied),
-                    self._wait(_BEGIN_S_MAX) if wait_s is None else wait_s,
+                    self._timeout_s(_BEGIN_S_MAX) if wait_s is None else wait_s,
                 )
             except PeerLostError:
-                self._absent = True
+                self._is_manager_absent = True
                 self.denied = UNAVAILABLE
                 return None
-            self._absent = False
+            self._is_manager_absent = False
             if isinstance(answer, Denied):
                 self.denied = answer.reason
                 return None
-            self._take_slot(answer, fds)
+
+            self._accept_grant(answer, fds)
             self._writing = version
             self._granted_step = version.step
-            return self._slots[self._slot].view
+            return self._slots[self._granted_slot].view
 
-    def _take_slot(self, granted: Granted, fds: list[int]) -> None:
-        """The slot is this rank's to write.  It is mapped, unless that has been done."""
+    def _accept_grant(self, granted: Granted, fds: list[int]) -> None:
+        """Accept a grant, map the slot if its memfd is new to this process, and close ``fds``."""
         try:
-            known = self._slots.get(granted.slot)
-            if fds and (known is None or known.inode != os.fstat(fds[0]).st_ino):
-                if known is not None:
-                    self._freed = [*(self._freed or ()), known]
+            mapped = self._slots.get(granted.slot)
+            if fds and (mapped is None or mapped.inode != os.fstat(fds[0]).st_ino):
+                if mapped is not None:  # the manager has freed that slot and allocated it again
+                    self._freed = [*(self._freed or ()), mapped]
                 self._slots = self._slots | {granted.slot: _Slot(fds[0], self._lock_pages)}
                 self.on_new_slot()
         finally:
             close_all(fds)
-        self._slot = granted.slot
+        self._granted_slot = granted.slot
 
     def _keep_slots(self, kept: KeptSlots) -> None:
+        """Follow a change of the memory plan: drop the slots that the manager has freed."""
         freed = [slot for number, slot in self._slots.items() if number not in kept.slots]
         self._freed = [*(self._freed or ()), *freed]
         self._slots = {number: slot for number, slot in self._slots.items() if number in kept.slots}
-        self._count = kept.count
+        self._planned_slots = kept.count
         if len(kept.slots) > kept.count:
             self._return_slot()
 
     def _return_slot(self) -> None:
-        """Give back the slot that was granted ahead, so that it can be freed."""
-        if self._slot >= 0 and self._writing is None:
-            slot, self._slot = self._slot, -1
-            self._tell(ReturnSlot(slot))
+        """Give back an unwritten slot that was granted ahead, so that the manager can free it."""
+        if self._granted_slot >= 0 and self._writing is None:
+            slot = self._granted_slot
+            self._granted_slot = -1
+            self._notify(ReturnSlot(slot))
 
     def _unpin_freed(self) -> None:
-        """It takes long, so the lock is not held meanwhile."""
+        """Unpin the slots that the manager has freed, to release their memory, and confirm it."""
         if self._freed is None:
             return
         with self._lock:
-            freed, self._freed = self._freed or [], None
+            freed = self._freed or []
+            self._freed = None
+
+        # Unpinning takes long, so it is done without the lock.
         while freed:
             freed.pop().pins.release()
+
+        # If more slots were freed meanwhile, the next call confirms all of them.
         with self._lock:
             if self._freed is None:
-                self._tell(SlotsUnmapped())
+                self._notify(SlotsUnmapped())
 
     def enter(self) -> None:
-        """Enter the pages of the slot of :meth:`begin` into this process's page table, before much
-        is written to it.  A slot of one piece is pinned too."""
-        if (slot := self._slots.get(self._slot)) is not None:
+        """Populate the granted slot, so that the copies to it cause no page faults.
+
+        The capture engine calls it before it writes much. A slot of one piece is also pinned.
+        """
+        if (slot := self._slots.get(self._granted_slot)) is not None:
             slot.enter()
 
     def enter_more(self) -> bool:
-        """Populate or pin one more piece, first of the slot in use; False: nothing is left."""
+        """Populate or pin one more piece of a slot, and return False if no piece was left.
+
+        The thread that prepares slots calls it in a loop. The granted slot is prepared first.
+        """
         slots = self._slots
-        for slot in (slots.get(self._slot), *slots.values()):
+        for slot in (slots.get(self._granted_slot), *slots.values()):
             if slot is not None and slot.pins.remaining:
                 slot.enter_more()
                 return True
         return False
 
     def begun(self, version: VersionId) -> None:
-        """Tell the manager what is in the slot that was granted ahead, if it does not know yet.
+        """Tell the manager that the slot that was granted ahead holds the start of ``version``.
 
-        Apart from :meth:`begin`, so that the training thread need not wait for a message to go.
+        The capture thread calls it. It is separate from :meth:`begin` so that the training thread
+        sends no message. It does nothing if :meth:`begin` had to ask for the slot.
         """
         with self._lock:
-            if self._unsaid and self._writing == version:
-                self._unsaid = False
-                self._tell(Begin(0, version, self._slot))
+            if self._is_begin_unsent and self._writing == version:
+                self._is_begin_unsent = False
+                self._notify(Begin(0, version, self._granted_slot))
 
     def sealed(self, version: VersionId, held: Held) -> None:
-        """The image in the slot of :meth:`begin` is sealed.
+        """Report that the image of ``version`` is complete, and get the next slot if one is free.
 
-        When no manager answers in time nothing is lost: the next one reads the image's header.
+        The capture thread calls it after it has sealed the image's header; ``held`` describes that
+        image. If no manager answers in time, nothing is lost, because the next manager reads the
+        header. Raises StateError unless ``version`` is the snapshot that is being written.
         """
         with self._lock:
             if self._writing != version or held.version != version:
                 raise StateError(f"{version} was not begun, or given up for another")
-            message = ImageSealed(0, version, self._slot, self.parity_wanted)
+            message = ImageSealed(0, version, self._granted_slot, self.parity_wanted)
             try:
-                answer, fds = self._call(message, (Granted, Denied), self._wait(_SEALED_S_MAX))
+                answer, fds = self._call(message, (Granted, Denied), self._timeout_s(_SEALED_S_MAX))
             except PeerLostError:
-                self._absent = True
-                self._slot, self._writing = -1, None
+                self._is_manager_absent = True
+                self._granted_slot = -1
+                self._writing = None
                 return
-            self._absent = False
-            self._slot, self._writing = -1, None
+            self._is_manager_absent = False
+            self._granted_slot = -1
+            self._writing = None
+
             if isinstance(answer, Granted):
-                self._take_slot(answer, fds)
-                if 0 < self._count < len(self._slots):
+                self._accept_grant(answer, fds)
+                # The manager can't free a surplus slot while this rank may write it.
+                if 0 < self._planned_slots < len(self._slots):
                     self._return_slot()
 
     def withdraw(self, version: VersionId) -> None:
-        """The image of a version that was sealed is worth nothing; its header is gone already.
+        """Report that this rank's sealed image of ``version`` is wrong, and must not be restored.
 
-        When no manager hears it the next one finds no image.
+        The caller has already erased the image's header. So if no manager gets the message, the
+        next manager finds no image there.
         """
         with self._lock:
-            self._tell(Withdraw(version))
+            self._notify(Withdraw(version))
 
     def wait_for_parity(self, step: int, timeout_s: float) -> int | None:
         """Wait until parity protects ``step``, or this rank's newest snapshot if that is older.
 
-        Returns None, or after a timeout the newest protected step (-1: none).  There is no wait
-        without a manager or if the state needs no parity.  Another thread has to :meth:`poll`.
+        The pacer calls it on the training thread, while the capture thread receives the manager's
+        reports in :meth:`poll`. There is no wait without a manager, or if the state needs no
+        parity.
+
+        Returns None on success. After a timeout it returns the newest protected step, or -1 if
+        there is none.
         """
         step = min(step, self._granted_step)
         with self._parity_changed:
@@ -377,33 +473,41 @@ class SnapshotClient:
         """Whether :meth:`wait_for_parity` would return at once."""
         parity = self._parity
         step = min(step, self._granted_step)
+        # A snapshot that another rank skipped never gets parity, so it is not waited for.
         return not parity.needed or max(parity.step, parity.skipped) >= step
 
     def wish(self, wish: Wish) -> bool:
-        """Send ``wish``; False if another thread is using the connection."""
+        """Tell the manager which snapshot and parity intervals this rank can afford.
+
+        Returns False, and sends nothing, if another thread is using the connection.
+        """
         if not self._lock.acquire(blocking=False):
             return False
         try:
-            self._tell(wish)
+            self._notify(wish)
         finally:
             self._lock.release()
         return True
 
     def refresh(self) -> None:
-        """Take in what the manager has sent, while the thread that polls is busy; never waits."""
+        """Handle the messages that have arrived, such as a new schedule, without waiting.
+
+        The training thread calls it while the capture thread is too busy to :meth:`poll`.
+        """
         if not self._lock.acquire(blocking=False):
             return
         try:
             while True:
-                self._take_unrequested(*self._receive(0.0))
+                self._handle_unrequested(*self._receive(0.0))
         except (TimeoutError, PeerLostError):
             return
         finally:
             self._lock.release()
 
     def _set_parity(self, status: ParityStatus) -> None:
+        """Record the manager's report on parity, and wake :meth:`wait_for_parity`."""
         with self._parity_changed:
-            # A restarted manager does not know how far its predecessor came.
+            # The steps never decrease: a restarted manager does not know its predecessor's.
             before = self._parity
             self._parity = ParityStatus(
                 status.needed, max(status.step, before.step), max(status.skipped, before.skipped)
@@ -413,10 +517,14 @@ class SnapshotClient:
     # ------------------------------------------------------------ reading
 
     def open(self, version: VersionId, wait_s: float | None = None) -> list[OpenedImage]:
-        """Every image of ``version`` on this node, read-only; kept until :meth:`release`.
+        """Map every image of ``version`` on this node read-only, for a restore.
 
-        Waits for what is being rebuilt there; ``wait_s``: without any progress.  Raises
-        PeerLostError, or StateError when there is none.
+        The manager does not reuse their slots until :meth:`release`, or until this connection ends.
+        If it is still rebuilding the snapshot from parity, the call waits for that. ``wait_s``
+        limits the time without a report of progress.
+
+        Raises StateError if the node has no image of ``version``, or PeerLostError without a
+        manager.
         """
         with self._lock:
             answer, fds = self._call(Open(0, version), Opened, wait_s or SILENCE_S_MAX)
@@ -429,8 +537,10 @@ class SnapshotClient:
     def fetch_chunk(
         self, version: VersionId, chunks: Sequence[ChunkId], donors: Sequence[Peer]
     ) -> tuple[ChunkFetched, memoryview | None]:
-        """The answer to :class:`FetchChunk`, and the first chunk unless no donor supplied it.
+        """Have the manager fetch the first of ``chunks`` from one of ``donors``, for a restore.
 
+        The other chunks are those that the caller will ask for next. Returns the manager's answer
+        and a read-only view of the chunk, or None in place of the view if no donor supplied it.
         Raises PeerLostError or MemoryShortError.
         """
         request = FetchChunk(0, version, tuple(chunks), tuple(donors))
@@ -439,55 +549,72 @@ class SnapshotClient:
         try:
             if answer.node < 0:
                 return answer, None
-            flags, nbytes = mmap.MAP_SHARED | mmap.MAP_POPULATE, chunks[0].nbytes
+            flags = mmap.MAP_SHARED | mmap.MAP_POPULATE
+            nbytes = chunks[0].nbytes
             data = map_undumped(fds[0], nbytes, flags, writable=False, offset=answer.offset)
             return answer, memoryview(data)
         finally:
             close_all(fds)
 
     def release(self, version: VersionId) -> None:
-        """What :meth:`open` gave is no longer read; its buffers must not be used any more."""
+        """Let the manager reuse the slots that :meth:`open` mapped. Don't read them afterwards."""
         with self._lock:
-            self._tell(Release(version))
+            self._notify(Release(version))
 
     def repaired(self, version: VersionId, damage: Sequence[str], sources: Sequence[str]) -> None:
-        """Say that ``version`` was restored in spite of ``damage``."""
-        with self._lock:
-            self._tell(Repaired(version, tuple(damage[:_TOLD_MAX]), tuple(sources[:_TOLD_MAX])))
+        """Report, for the event log, that ``version`` was restored although parts were damaged.
 
-    # ------------------------------------------------------------ finishing for the dead
+        ``damage`` has the text of each error, and ``sources`` names the copies that were used
+        instead.
+        """
+        with self._lock:
+            self._notify(
+                Repaired(
+                    version,
+                    tuple(damage[:_REPORTED_DAMAGE_MAX]),
+                    tuple(sources[:_REPORTED_DAMAGE_MAX]),
+                )
+            )
+
+    # ------------------------------------------------------------ completing dead ranks' images
 
     def fileno(self) -> int:
-        """Readable when :meth:`poll` may have a message; -1 while there is no manager."""
+        """Return a descriptor that is readable when :meth:`poll` has work; -1 without a manager."""
         sock = self._socket
         return sock.fileno() if sock is not None else -1
 
     def poll(self) -> FinishRequest | None:
-        """A dead rank's image to finish, if there is one; never waits.
+        """Handle the manager's messages, and return a request to complete an image if one came.
 
-        Call it when :meth:`fileno` is readable, after every other call, and now and then while
-        there is no manager: it reconnects.  It also unpins the slots that the manager has freed.
+        It does not wait for messages. The capture thread calls it when :meth:`fileno` is readable,
+        and after any request, which may have queued a task. Without a manager it calls it
+        periodically, because this method reconnects. It also unpins the slots that the manager has
+        freed.
         """
-        request = self._next_task()
+        request = self._next_finish_request()
         self._unpin_freed()
         return request
 
-    def _next_task(self) -> FinishRequest | None:
+    def _next_finish_request(self) -> FinishRequest | None:
+        """Receive until a :class:`FinishTask` is queued, and map its slot; None if none came."""
         if not self._lock.acquire(blocking=False):
             return None
         try:
             if self._socket is None:
                 self._connect(0.0)
-            while not self._tasks:
+            while not self._finish_tasks:
                 message, fds = self._receive(0.0)
-                self._take_unrequested(message, fds)
-            task, fds = self._tasks.popleft()
+                self._handle_unrequested(message, fds)
+            task, fds = self._finish_tasks.popleft()
         except (TimeoutError, PeerLostError, StateError):
             return None
         finally:
             self._lock.release()
+
         try:
-            if task.block_offset:  # the survivor copies its frozen tensors only to compare them
+            if task.block_offset:
+                # The survivor copies its frozen tensors only to compare them, so its writes must
+                # not reach the dead rank's frozen block.
                 view = map_image(fds[0], task.block_offset, fds[1], keep_block=True)
             else:
                 view = map_fd(fds[0], task.nbytes)
@@ -496,38 +623,46 @@ class SnapshotClient:
         return FinishRequest(task.version, task.rank, view)
 
     def finished(self, version: VersionId, rank: int, held: Held | None) -> None:
-        """Answer to a :class:`FinishRequest`; None: could not be done. Drop its buffer."""
+        """Answer a :class:`FinishRequest`, whose buffer must not be used afterwards.
+
+        ``held`` describes the completed image, and is None if this rank could not complete it.
+        """
         with self._lock:
-            self._tell(Finished(version, rank, held))
+            self._notify(Finished(version, rank, held))
 
     def close(self) -> None:
-        """Give up the connection and the maps (which go when nobody uses their views)."""
+        """Disconnect for good and drop the slots, each of which is unmapped with its last view."""
         with self._lock:
             self._disconnect()
             self._forget_slots()
             self._path = ""
 
     def _forget_slots(self) -> None:
+        """Unpin and drop all slots. A ``SlotsUnmapped`` that is due stays due."""
         for slot in (*self._slots.values(), *(self._freed or ())):
             slot.pins.release()
         self._slots = {}
-        self._freed = self._freed and []
+        if self._freed is not None:
+            self._freed = []
 
-    # ------------------------------------------------------------ conversation
+    # ------------------------------------------------------------ requests and messages
 
-    def _wait(self, longest_s: float) -> float:
+    def _timeout_s(self, usual_s: float) -> float:
+        """Return the timeout for a request: ``usual_s``, or less while the manager is absent."""
         now_s = time.monotonic()
-        if self._absent and now_s < self._probe_at_s:
+        if self._is_manager_absent and now_s < self._next_probe_s:
             return _ABSENT_S_MAX
-        self._probe_at_s = now_s + _PROBE_EVERY_S
-        return _PROBE_S_MAX if self._absent else longest_s
+        self._next_probe_s = now_s + _PROBE_EVERY_S
+        return _PROBE_S_MAX if self._is_manager_absent else usual_s
 
     def _call(
         self, message: Any, expected: type | tuple[type, ...], wait_s: float
     ) -> tuple[Any, list[int]]:
-        """Send a request and wait for its answer, through a change of manager if there is one.
+        """Send a request, and return its answer with the descriptors that came along.
 
-        Each report of progress begins ``wait_s`` anew.
+        If the manager dies meanwhile, the request is repeated to its successor. Raises
+        PeerLostError after ``wait_s`` without an answer or a report of progress, and otherwise as
+        :meth:`_ask`.
         """
         deadline_s = time.monotonic() + wait_s
         while True:
@@ -536,28 +671,39 @@ class SnapshotClient:
             try:
                 return self._ask(message, expected, deadline_s, wait_s)
             except PeerLostError:
-                deadline_s = max(deadline_s, self._progress_s + wait_s)
+                deadline_s = max(deadline_s, self._last_progress_s + wait_s)
                 if time.monotonic() >= deadline_s:
                     raise
 
     def _ask(
         self, message: Any, expected: type | tuple[type, ...], deadline_s: float, renew_s: float = 0
     ) -> tuple[Any, list[int]]:
-        self._requests += 1
-        request = self._requests
-        self._send(type(message)(request, *_rest(message)), deadline_s)
+        """Send a request once on the current connection, and wait for its answer.
+
+        Returns the answer and its descriptors. A refusal raises MemoryShortError or StateError, and
+        a timeout or a broken connection raises PeerLostError.
+
+        Args:
+            message: the request. Its ``request`` field is a placeholder, and gets the number here.
+            expected: the types that the answer may have.
+            renew_s: each report of progress moves the deadline to at least this far ahead.
+        """
+        self._last_request += 1
+        request = self._last_request
+        self._send(type(message)(request, *_fields_after_number(message)), deadline_s)
         while True:
             try:
                 answer, fds = self._receive(max(0.001, deadline_s - time.monotonic()))
             except TimeoutError:
-                self._disconnect()  # a late answer must not be taken for another's
+                self._disconnect()  # so that a late answer can't be mistaken for a later request's
                 raise PeerLostError(f"{UNAVAILABLE}: no answer at {self._path}") from None
+
             pushed = isinstance(answer, FinishTask | KeptSlots | ParityStatus | ScheduleStatus)
             if pushed or getattr(answer, "request", request) != request:
-                self._take_unrequested(answer, fds)
+                self._handle_unrequested(answer, fds)
             elif isinstance(answer, Working):
-                self._progress_s = time.monotonic()
-                deadline_s = max(deadline_s, self._progress_s + renew_s)
+                self._last_progress_s = time.monotonic()
+                deadline_s = max(deadline_s, self._last_progress_s + renew_s)
                 self.on_progress()
             elif isinstance(answer, RequestRefused):
                 raise MemoryShortError(answer.reason) if answer.short else StateError(answer.reason)
@@ -570,20 +716,26 @@ class SnapshotClient:
                     f"{type(answer).__name__}"
                 )
 
-    def _tell(self, message: object) -> None:
-        """Send what has no answer; when there is no manager the next one learns it otherwise."""
+    def _notify(self, message: object) -> None:
+        """Send a message that has no answer, or drop it if there is no manager.
+
+        A new manager learns what it needs from the slots' headers and from this rank's greeting.
+        """
         try:
             self._send(message, time.monotonic() + _ABSENT_S_MAX)
         except PeerLostError:
             return
 
     def _connect(self, deadline_s: float, greeting_s: float = _GREETING_S_MAX) -> None:
-        """Connect and say who we are; tries once when the deadline has passed already."""
+        """Connect and greet the manager, retrying until the deadline, but trying at least once.
+
+        Raises PeerLostError if no manager answers, or StateError if it refuses this rank.
+        """
         retry_s = _RETRY_S_MIN
         while True:
             try:
-                self._greet(max(deadline_s, time.monotonic() + self._wait(greeting_s)))
-                self._absent = False  # it answers, so it may take its time with an answer
+                self._greet(max(deadline_s, time.monotonic() + self._timeout_s(greeting_s)))
+                self._is_manager_absent = False  # requests get their usual timeouts again
                 return
             except StateError:
                 self._disconnect()
@@ -592,10 +744,11 @@ class SnapshotClient:
                 self._disconnect()
                 if time.monotonic() + retry_s >= deadline_s:
                     raise PeerLostError(f"{UNAVAILABLE}: nobody answers at {self._path}") from None
-            time.sleep(retry_s)  # nothing tells when somebody listens at a path
+            time.sleep(retry_s)  # there is no event for a process beginning to listen at a path
             retry_s = min(2 * retry_s, _RETRY_S_MAX)
 
     def _greet(self, deadline_s: float) -> None:
+        """Open the socket, identify this rank, and claim the slot that it was granted."""
         self._socket = connect_local(self._path, max(0.001, deadline_s - time.monotonic()))
         hello = ClientHello(
             0,
@@ -603,15 +756,18 @@ class SnapshotClient:
             self._world_size,
             self._node,
             self._epoch,
-            self._slot,
+            self._granted_slot,
             self._writing,
             self._numa_node,
         )
         answer, _ = self._ask(hello, ClientWelcome, deadline_s)
+        # A new manager may refuse the claim to a slot that its predecessor granted ahead, because
+        # it has to keep the older snapshot in that slot.
         if answer.slot < 0 and self._writing is None:
-            self._slot = -1  # the new manager needs what is in the slot granted ahead
+            self._granted_slot = -1
 
     def _send(self, message: object, deadline_s: float) -> None:
+        """Send a message by the deadline, or disconnect and raise PeerLostError."""
         if self._socket is None:
             raise PeerLostError(UNAVAILABLE)
         try:
@@ -622,6 +778,7 @@ class SnapshotClient:
             raise PeerLostError(f"{UNAVAILABLE}: it does not read at {self._path}") from None
 
     def _receive(self, timeout_s: float) -> tuple[Any, list[int]]:
+        """Return the next message and its descriptors; raises TimeoutError or PeerLostError."""
         if self._socket is None:
             raise PeerLostError(UNAVAILABLE)
         try:
@@ -631,7 +788,12 @@ class SnapshotClient:
             self._disconnect()
             raise PeerLostError(f"{UNAVAILABLE}: {error}") from None
 
-    def _take_unrequested(self, message: object, fds: list[int]) -> None:
+    def _handle_unrequested(self, message: object, fds: list[int]) -> None:
+        """Handle a message that does not answer the current request.
+
+        A :class:`FinishTask` is queued with its descriptors: the slot's, and the frozen block's if
+        there is one. A late answer to an abandoned request is dropped, and its descriptors closed.
+        """
         if isinstance(message, ParityStatus):
             self._set_parity(message)
         elif isinstance(message, KeptSlots):
@@ -642,28 +804,30 @@ class SnapshotClient:
                 self.schedules.append(message.schedule)
             self.schedule_status = message
         elif isinstance(message, FinishTask) and len(fds) == 1 + bool(message.block_offset):
-            self._tasks.append((message, fds))
+            self._finish_tasks.append((message, fds))
             return
-        for fd in fds:  # the late answer to a request that was given up
+        for fd in fds:
             os.close(fd)
 
     def _disconnect(self) -> None:
+        """Close the socket, and drop the manager's reports and tasks. The slots stay mapped."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None
-            self._set_parity(ParityStatus())
+            self._set_parity(ParityStatus())  # ends any wait for parity
             self.schedule_status = ScheduleStatus()
-        while self._tasks:
-            close_all(self._tasks.popleft()[1])
+        while self._finish_tasks:
+            close_all(self._finish_tasks.popleft()[1])
 
 
 def _opened_image(part: Part, views: Sequence[memoryview], fds: Sequence[int]) -> OpenedImage:
+    """Return the image that ``part`` locates in ``fds``, whose mappings are ``views``."""
     view = views[part.file]
     if part.block_offset:
         view = map_image(fds[part.file], part.block_offset, fds[part.block_file]).toreadonly()
     return OpenedImage(part.rank, part.whole, view[part.offset : part.offset + part.nbytes])
 
 
-def _rest(message: Any) -> list[Any]:
-    """A request's fields behind its number."""
+def _fields_after_number(message: Any) -> list[Any]:
+    """Return the values of a request's fields, in order and without its number."""
     return [getattr(message, name) for name in message.__dataclass_fields__ if name != "request"]

@@ -1,6 +1,8 @@
-"""What neighbouring nodes' ranks had enqueued at their boundaries, passed on to this node's agent.
+"""Passes other nodes' counts of collectives on to this node's agent, for hang detection.
 
-The counts come with the gossip anyway; the agent's observer compares them with its own ranks'.
+When a node announces a snapshot (``gossip.py``), it says how many collectives each of its ranks had
+enqueued at that step. The agent compares those counts with its own ranks', which shows if a rank
+has skipped a collective. In names, ``version`` identifies a snapshot.
 """
 
 from __future__ import annotations
@@ -12,21 +14,26 @@ from ftrain._compat import moved_names
 from ftrain.comms.protocol.messages import Sealed, VersionId
 from ftrain.snapshot.protocol.messages import BoundaryCounts
 
-_PACE_S = 0.1  # a fraction of the observer's own pace
-_VERSIONS_MAX = 4  # told at once: a rank's newest may be one that the others will never reach
-_RANKS_MAX = 4096  # in one message, far below its limit of bytes
+_BATCH_S = 0.1  # a fraction of the time between the agent's checks for hangs
+# A batch covers several snapshots, because a rank's newest may be one that the others never reach.
+_VERSIONS_MAX = 4
+_RANKS_MAX = 4096  # in one message, which keeps it far below the limit on its size
 
 
 class CountsReporter:
-    """Gathers counts and posts the newest few versions' now and then."""
+    """Gathers the counts, and sends them to the agent in batches through ``post``.
+
+    The ``Manager`` owns it, and it runs in the event loop.
+    """
 
     def __init__(self, post: Callable[[BoundaryCounts], None]) -> None:
         self._post = post
-        self._counts: dict[VersionId, dict[int, int]] = {}
+        self._counts: dict[VersionId, dict[int, int]] = {}  # by snapshot and rank
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, sealed: Sealed) -> None:
-        """Another node announced a version."""
+        """Add the counts in a neighbour's announcement to the next batch."""
+        # A count of -1 is unknown.
         counts = {held.rank: held.collectives for held in sealed.held if held.collectives >= 0}
         if not counts:
             return
@@ -34,14 +41,14 @@ class CountsReporter:
         while len(self._counts) > _VERSIONS_MAX:
             del self._counts[min(self._counts)]
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(_PACE_S, self._tell)
+            self._timer = asyncio.get_running_loop().call_later(_BATCH_S, self._send_batch)
 
     def close(self) -> None:
-        """Post no more."""
+        """Cancel the pending batch."""
         if self._timer is not None:
             self._timer.cancel()
 
-    def _tell(self) -> None:
+    def _send_batch(self) -> None:
         self._timer = None
         for version, counts in sorted(self._counts.items()):
             ranks = tuple(sorted(counts))

@@ -1,4 +1,15 @@
-"""Images of another node, or only their heads, over the network: both ends."""
+"""Copies snapshots from another node's snapshot manager: both the client and the server.
+
+A rank uses this when it restores state that its own node does not hold. It fetches only each
+snapshot's *head*: the header, the index and the chunk table. From those it learns which chunks it
+needs, and gets them through its own manager (``fetcher.py``).
+
+The client sends a :class:`FetchRequest`. The server answers with a :class:`FetchedImage` and the
+bytes for each rank, and ends with :class:`FetchDone`.
+
+An ``image`` is one rank's snapshot, and a ``version`` is a snapshot's ID. An image that is not
+``whole`` has only the non-sharded state, which nodes keep for each other's ranks.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +24,22 @@ from ftrain.snapshot.memory import map_lazily
 from ftrain.snapshot.protocol.messages import FetchDone, FetchedImage, FetchRequest, Working
 from ftrain.snapshot.store import Image, SlotStore, places_of
 
-_IMAGE_BYTES_MAX = 1 << 44
-_TIMEOUT_S = 10.0  # without anything moving
+_IMAGE_BYTES_MAX = 1 << 44  # a larger size in an answer is a protocol error
+_TIMEOUT_S = 10.0  # how long the connection may go without any progress
 
 
 async def serve_fetch(store: SlotStore, channel: Channel, request: FetchRequest) -> None:
-    """Answer one request; what is sent can't be overwritten meanwhile."""
+    """Answer one request in the manager's event loop. No rank can overwrite what is being sent."""
     images = store.images(request.version, request.ranks)
     missing = sorted(set(request.ranks) - {image.rank for image in images})
     places = places_of(images)
     store.custody.pin(places)
     try:
         for image in images:
-            sent = _head(image) if request.heads and image.whole else image.view
-            await channel.send(FetchedImage(image.rank, image.whole, len(image.view), len(sent)))
-            await channel.send_data(sent)
+            data = _head(image) if request.heads and image.whole else image.view
+            await channel.send(FetchedImage(image.rank, image.whole, len(image.view), len(data)))
+            await channel.send_data(data)
+
         reason = ""
         if not images or missing:
             reason = f"it holds nothing of {request.version} for ranks {missing or 'of any number'}"
@@ -37,7 +49,7 @@ async def serve_fetch(store: SlotStore, channel: Channel, request: FetchRequest)
 
 
 def _head(image: Image) -> memoryview:
-    """Header, index and chunk table; only the header if that is damaged."""
+    """Return a snapshot's header, index and chunk table, or only the header if that is damaged."""
     try:
         return image.view[: sealed_header(image.view, "").layout.small_offset]
     except (CorruptionError, StateError):
@@ -54,12 +66,17 @@ def fetch_images(
     heads: bool = False,
     on_progress: Callable[[], None] = lambda: None,
 ) -> list[OpenedImage]:
-    """All images of ``version`` (or those of ``ranks``) from the manager at ``address``.
+    """Fetch snapshots from the manager at ``address``. The caller has to verify them.
 
-    They are what that manager holds, damaged or not.  With ``heads``, a whole image is zeros from
-    its small section on, which take no memory.  ``on_progress`` is called while that manager is
-    still rebuilding the version.  Raises PeerLostError, AuthenticationError, RemoteProtocolError,
-    or StateError when it has none or lacks one of ``ranks``.
+    Args:
+        ranks: whose snapshots to fetch. None means all that the manager holds of ``version``.
+        heads: fetch only the head of each whole snapshot. The rest of its buffer reads as zeros,
+            and takes no memory.
+        on_progress: called while that manager reports that it is still rebuilding the snapshot.
+
+    Raises:
+        StateError: the manager holds nothing of ``version``, or lacks one of ``ranks``.
+        PeerLostError, AuthenticationError, RemoteProtocolError: the connection failed.
     """
     images: list[OpenedImage] = []
     with connect_blocking(address, identity, secret, timeout_s=_TIMEOUT_S) as channel:
@@ -72,9 +89,11 @@ def fetch_images(
                 0 < message.sent_bytes <= message.nbytes < _IMAGE_BYTES_MAX
             ):
                 raise RemoteProtocolError(f"{address} answered with a {type(message).__name__}")
+
             buffer = map_lazily(message.nbytes)
             channel.receive_into(buffer[: message.sent_bytes])
             images.append(OpenedImage(message.rank, message.whole, buffer.toreadonly()))
+
     if message.reason:
         raise StateError(f"{address} can't help: {message.reason}")
     return images

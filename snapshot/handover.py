@@ -1,7 +1,16 @@
-"""Writes a node's part of a checkpoint for which other nodes are missing; no rank is alive.
+"""Writes a node's files of a *handover*: a checkpoint that is saved although nodes are missing.
 
-A lost node's images are rebuilt into temporary memory, one rank at a time, so the slots stay as
-they are and the job can still go on from them.
+No rank is alive by then. The coordinator, or an agent in a rescue (``rescue.py``), gives each
+surviving node a :class:`WriteTask`. That lists up to three kinds of *images*, where an image is one
+rank's part of a snapshot:
+
+- whole images that the node holds;
+- images of which only the non-sharded state is written, because other files have the tensors;
+- lost nodes' images, which this node first rebuilds from parity.
+
+Lost images are rebuilt into temporary memory, one rank at a time. The slots therefore stay as they
+are, and the job can still continue from them. ``flush.py`` writes the ordinary checkpoints. In
+names, to *flush* is to write a checkpoint, and ``version`` identifies a snapshot.
 """
 
 from __future__ import annotations
@@ -24,8 +33,8 @@ from ftrain.snapshot.flush import (
     FileWriters,
     Written,
     bytes_to_write,
-    paused_lanes,
     report_progress,
+    writer_pairs_while_paused,
 )
 from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.node_row import ImageRow
@@ -41,7 +50,17 @@ from ftrain.snapshot.store import Image, SlotStore, places_of
 
 
 class HandoverWriter:
-    """Carries out the :class:`Flush` orders that have a task; ``answer`` gets one result each."""
+    """Carries out the :class:`Flush` orders that have a task, one after another in one thread.
+
+    The ``Manager`` owns one, and a rescue creates one for each order. Call it in the event loop.
+
+    Args:
+        directory: the checkpoint directory.
+        answer: gets a Flushed or FlushRefused for each order, and FlushProgress before that.
+        on_written: gets the size and duration of each finished write.
+        network: provides the connections to the other survivors.
+        warn: gets a warning for the user, and is called from other threads.
+    """
 
     def __init__(
         self,
@@ -56,24 +75,24 @@ class HandoverWriter:
         bucket: BucketAccess = NO_BUCKET,
     ) -> None:
         self._bucket = bucket
-        self._warn = warn  # from any thread
+        self._warn = warn
         self._store = store
         self._directory = directory
         self._network = network or Network(identity, secret)
-        self._connections: Connections | None = None
+        self._connections: Connections | None = None  # of the newest order, for close() to cancel
         self._answer = answer
         self._on_written = on_written
-        self._pace = Pace()  # no limit: nobody trains meanwhile
+        self._pace = Pace()  # only counts the bytes: without training there is no rate limit
         self._thread = ThreadPoolExecutor(1, "ftrain-handover")
         self._tasks: dict[Flush, asyncio.Task[None]] = {}
 
     def request(self, flush: Flush, task: WriteTask) -> None:
-        """Begin to write; the same order again changes nothing."""
+        """Start to write the files of ``task``. Repeating an open order changes nothing."""
         if flush not in self._tasks:
             self._tasks[flush] = asyncio.get_running_loop().create_task(self._run(flush, task))
 
     def close(self) -> None:
-        """Stop; a file being written is finished or left without a name."""
+        """Stop writing. A file in progress is either finished or never gets its name."""
         for task in self._tasks.values():
             task.cancel()
         if self._connections is not None:
@@ -81,9 +100,14 @@ class HandoverWriter:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def _run(self, flush: Flush, task: WriteTask) -> None:
-        version, ranks, began_s = flush.version, (*task.images, *task.small), time.monotonic()
-        images = self._store.images(version, ranks) if ranks else []
-        self._store.custody.pin(places := places_of(images))
+        """Keep the task's slots from being overwritten while the thread writes, and then answer."""
+        version = flush.version
+        ranks = (*task.images, *task.small)
+        began_s = time.monotonic()
+        images = self._store.images(version, ranks) if ranks else []  # no ranks would mean all
+        places = places_of(images)
+        self._store.custody.pin(places)
+
         answer: Flushed | FlushRefused
         loop = asyncio.get_running_loop()
         sizes: list[int] = []
@@ -95,7 +119,7 @@ class HandoverWriter:
             nbytes = sum(file.nbytes for file in files)
             self._on_written(Written(version, nbytes, time.monotonic() - began_s, 0.0))
             answer = Flushed(version, version, flush.fence, files)
-        except Exception as error:  # also a bug: the coordinator tries an older snapshot then
+        except Exception as error:  # even after a bug, the coordinator can try an older snapshot
             why = str(error) if isinstance(error, FtrainError | OSError) else repr(error)
             answer = FlushRefused(version, flush.fence, why, write_failed=True)
         finally:
@@ -107,40 +131,54 @@ class HandoverWriter:
     def _write(
         self, flush: Flush, task: WriteTask, images: list[Image], sizes: list[int]
     ) -> tuple[FlushedFile, ...]:
-        """``sizes`` gets the bytes to rebuild and to write, as soon as they are known."""
+        """Rebuild the lost images and write all files. This runs in the writer's thread.
+
+        It appends to ``sizes`` the amounts of work in bytes as soon as it knows them, so that the
+        event loop can report progress against their sum.
+        """
         durable = open_store(self._directory, self._bucket, flush.launch, flush.bucket, self._pace)
         version = flush.version
         striped = flush.striped and task.local_world
         writers = Writers(task.local_world, task.absent) if striped else None
-        lanes = paused_lanes(self._store)
-        writing = FileWriters(durable, flush.fence, version, writers, lanes, self._warn)
-        own, peers = dict(self._contents(version, task, images)), dict(task.peers)
-        connections = self._connections = Connections(self._network, peers.__getitem__, urgent=True)
+        thread_pairs = writer_pairs_while_paused(self._store)
+        file_writers = FileWriters(durable, flush.fence, version, writers, thread_pairs, self._warn)
+        local_images = dict(self._local_contents(version, task, images))
+
+        # Ask the survivors which images each lost node had.
+        peers = dict(task.peers)  # the address of each survivor's manager, by node
+        connections = Connections(self._network, peers.__getitem__, urgent=True)
+        self._connections = connections
         missing: list[tuple[Reconstruction, ImageRow]] = []
         for order in task.rebuilds:
-            # No wait for a restarted manager: it would have another address.
-            lost = Reconstruction(
+            # The timeout is 0. Waiting for a restarted manager is useless, because it would have
+            # another address.
+            reconstruction = Reconstruction(
                 order, version, connections, [*peers], 0, self._pace.wait, detours=True
             )
-            missing += [(lost, row) for row in lost.images]
-        sizes += [bytes_to_write(own, writers), *(2 * row.nbytes for _, row in missing)]
-        files = []
-        for lost, row in missing:
-            room = {row.rank: page_buffer(row.nbytes)}
-            lost.fill(room, self._store.cores.paused() // 2)  # the others rebuild too
-            files += writing.write(room)
-            room.clear()
-        return (*writing.write(own), *files)
+            missing += [(reconstruction, row) for row in reconstruction.images]
+        # A lost image counts twice, because it is rebuilt and then written.
+        sizes += [bytes_to_write(local_images, writers), *(2 * row.nbytes for _, row in missing)]
 
-    def _contents(
+        files = []
+        for reconstruction, row in missing:
+            buffers = {row.rank: page_buffer(row.nbytes)}
+            # Use half of the cores: the other survivors rebuild too, and this node serves them.
+            reconstruction.fill(buffers, self._store.cores.paused() // 2)
+            files += file_writers.write(buffers)
+            buffers.clear()  # frees the buffer before the next one is allocated
+        return (*file_writers.write(local_images), *files)
+
+    def _local_contents(
         self, version: VersionId, task: WriteTask, images: list[Image]
     ) -> Iterator[tuple[int, memoryview]]:
-        here = {image.rank: image for image in images}
+        """Yield ``(rank, bytes to write)`` for the task's local images, or raise StateError."""
+        by_rank = {image.rank: image for image in images}
         for rank in (*task.images, *task.small):
-            image, whole = here.get(rank), rank in task.images
-            if image is None or (whole and not image.whole):
+            image = by_rank.get(rank)
+            needs_whole = rank in task.images
+            if image is None or (needs_whole and not image.whole):
                 raise StateError(f"rank {rank}'s snapshot of step {version.step} is no longer here")
-            if whole:
+            if needs_whole:
                 yield rank, image.view
             else:
                 reader = ImageReader(image.view, where=f"rank {rank}'s snapshot")

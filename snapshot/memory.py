@@ -1,8 +1,12 @@
-"""Memory that outlives its writer: anonymous files, mapped by ranks and the snapshot manager.
+"""Allocates and maps the memory of snapshots, and keeps count of how much they may take.
 
-A memfd has no name, so nothing is left behind when the last process that holds it is gone.  Pages
-are taken from the system when a slot is made (:func:`os.posix_fallocate`), not at the first write:
-memory that does not fit is then an error with a number in it rather than a killed process.
+A *slot* holds one rank's snapshot. It is a memfd, an anonymous file that the rank, the snapshot
+manager and the agent all have open, so it outlives any one of them. Because it has no name, nothing
+is left behind when the last of them ends.
+
+A slot's pages are allocated when it is created (:func:`os.posix_fallocate`), and not at the first
+write. A shortage is then an error that gives the sizes, instead of an OOM kill. ``pages.py``
+decides where the pages lie.
 """
 
 from __future__ import annotations
@@ -32,15 +36,17 @@ from ftrain.snapshot.pages import (
 from ftrain.snapshot.protocol.custody import LEAN_SLOTS
 from ftrain.snapshot.protocol.memory_plan import MARGIN
 
-_MADV_POPULATE_WRITE = 23  # Linux 5.14; mmap.mmap(..., MAP_POPULATE) would hold the GIL
-_PUNCH_HOLE = 3  # FALLOC_FL_PUNCH_HOLE, which needs FALLOC_FL_KEEP_SIZE
+# Linux constants that Python does not export.
+_MADV_POPULATE_WRITE = 23  # since Linux 5.14; mmap.mmap(..., MAP_POPULATE) would hold the GIL
+_PUNCH_HOLE = 3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE, which must be given together
 _MAP_FIXED = 0x10
 _MAP_NORESERVE = 0x4000
+
 _GIB = 1 << 30
 _MIB = 1 << 20
 _PAGE_BYTES = mmap.PAGESIZE
-_BLOCK_BYTES = 512  # unit of st_blocks
-_ALLOCATION_BYTES = 256 * _MIB  # between two reports of progress
+_BLOCK_BYTES = 512  # the unit of st_blocks
+_ALLOCATION_BYTES = 256 * _MIB  # allocated at a time, with a report of progress after each piece
 _ADVICE = (
     "lower snapshot.slots, free memory on this host, or switch snapshots off with snapshot=off"
 )
@@ -49,12 +55,12 @@ _libc = ctypes.CDLL(None)
 
 
 class Region:
-    """One memfd and this process's map of it; the descriptor is owned."""
+    """A memfd and this process's writable mapping of it. The region owns the descriptor."""
 
     __slots__ = ("fd", "nbytes", "view")
 
     def __init__(self, fd: int) -> None:
-        """Take over ``fd`` and map the whole of it."""
+        """Take ownership of ``fd``, and map the whole file."""
         self.fd = fd
         self.nbytes = os.fstat(fd).st_size
         self.view = map_fd(fd, self.nbytes)
@@ -67,7 +73,7 @@ class Region:
         on_progress: Callable[[], None] = lambda: None,
         numa_node: int = -1,
     ) -> Region:
-        """New memory, all of it allocated; MemoryShortError."""
+        """Create a memfd with all its pages allocated; see :func:`allocate`."""
         fd = memfd_create(name)
         try:
             allocate(fd, nbytes, on_progress, numa_node)
@@ -77,7 +83,7 @@ class Region:
         return cls(fd)
 
     def close(self) -> None:
-        """Close the descriptor; the map goes when nobody uses the view any more."""
+        """Close the descriptor. The memory is unmapped once no view of it is left."""
         os.close(self.fd)
         self.view = memoryview(b"")
 
@@ -85,14 +91,21 @@ class Region:
 def allocate(
     fd: int, nbytes: int, on_progress: Callable[[], None] = lambda: None, numa_node: int = -1
 ) -> None:
-    """Make a memfd at least this long, with all its pages; MemoryShortError."""
-    before = os.fstat(fd)
+    """Extend a memfd to at least ``nbytes``, and allocate all its pages. This can take long.
+
+    If the memory is not available, the file gets its old size back and MemoryShortError is raised.
+
+    Args:
+        on_progress: called after each piece.
+        numa_node: the NUMA node to take the pages from if possible; -1: any.
+    """
+    old_status = os.fstat(fd)
     place_file(fd, nbytes, numa_node)
     try:
         with on_cpus_of(numa_node):
             _take_pages(fd, nbytes, on_progress)
     except (MemoryShortError, OSError) as error:
-        os.ftruncate(fd, before.st_size)
+        os.ftruncate(fd, old_status.st_size)
         why = str(error)
         if isinstance(error, OSError):
             why = f"({os.strerror(error.errno or 0)}): {advice_for(error, _ADVICE)}"
@@ -102,20 +115,24 @@ def allocate(
 
 
 def _take_pages(fd: int, nbytes: int, on_progress: Callable[[], None]) -> None:
-    """Allocate piece by piece; raises OSError, or MemoryShortError with only the reason."""
-    advise = huge_pages_need_advice(nbytes)
-    piece_bytes = max(_ALLOCATION_BYTES, huge_page_bytes() if advise else 0)
+    """Allocate the pages piece by piece, checking before each piece that the rest still fits.
+
+    Raises OSError, or a MemoryShortError with only the reason, which :func:`allocate` completes.
+    """
+    wants_huge_pages = huge_pages_need_advice(nbytes)
+    piece_bytes = max(_ALLOCATION_BYTES, huge_page_bytes() if wants_huge_pages else 0)
     spill = SpillCheck()
     for start in range(0, nbytes, piece_bytes):
-        # Asked each time: other ranks allocate too, and the kernel would rather kill some process
-        # than say that it has no more.
-        missing = nbytes - os.fstat(fd).st_blocks * _BLOCK_BYTES
-        if missing > 0 and missing >= (free := available_memory_bytes()):
+        # The free memory is read again for each piece, because other ranks allocate too. The kernel
+        # would rather kill a process than report that it has no more.
+        missing_bytes = nbytes - os.fstat(fd).st_blocks * _BLOCK_BYTES
+        if missing_bytes > 0 and missing_bytes >= (free := available_memory_bytes()):
             raise MemoryShortError(f"({in_words(free)} are free): {_ADVICE}")
-        if spill.is_expected(missing):
+        if spill.is_expected(missing_bytes):
             raise MemoryShortError(_SPILL)
+
         size = min(piece_bytes, nbytes - start)
-        if advise:
+        if wants_huge_pages:
             _take_huge_pages(fd, start, size)
         os.posix_fallocate(fd, start, size)
         if spill.has_happened():
@@ -124,7 +141,7 @@ def _take_pages(fd: int, nbytes: int, on_progress: Callable[[], None]) -> None:
 
 
 def _take_huge_pages(fd: int, start: int, nbytes: int) -> None:
-    """Allocate through a mapping, because ``fallocate`` can't ask for huge pages."""
+    """Try to allocate a range through a mapping, because ``fallocate`` can't ask for huge pages."""
     with suppress(OSError):
         os.ftruncate(fd, max(start + nbytes, os.fstat(fd).st_size))
         mapping = map_undumped(fd, nbytes, offset=start)
@@ -133,9 +150,11 @@ def _take_huge_pages(fd: int, start: int, nbytes: int) -> None:
 
 
 def release_pages(fd: int) -> None:
-    """Free a memfd's pages in the background, even where it is still mapped, and close ``fd``.
+    """Free a memfd's pages in a background thread, and close ``fd``.
 
-    Otherwise whoever lets go of it last would wait for that.  Pinned pages stay until unpinned.
+    Closing alone would free nothing while another process maps the file, and the last process to
+    let go would have to wait for the pages to be freed. Pages that a rank has pinned for its GPU
+    stay until it unpins them.
     """
 
     def release() -> None:
@@ -150,10 +169,13 @@ def release_pages(fd: int) -> None:
 
 
 def held_bytes() -> int:
-    """The memory of all of ftrain's memfds in this process, as far as it is allocated now."""
-    blocks: dict[int, int] = {}
+    """Return the memory that is allocated to all of ftrain's memfds that this process has open.
+
+    Raises OSError if the process is out of descriptors.
+    """
+    blocks: dict[int, int] = {}  # by inode, because a memfd can have several descriptors
     for name in os.listdir("/proc/self/fd"):
-        with suppress(OSError):  # it was closed meanwhile
+        with suppress(OSError):  # the descriptor was closed meanwhile
             if os.readlink(f"/proc/self/fd/{name}").startswith("/memfd:ftrain-"):
                 status = os.fstat(int(name))
                 blocks[status.st_ino] = status.st_blocks
@@ -161,27 +183,27 @@ def held_bytes() -> int:
 
 
 def in_words(nbytes: int) -> str:
-    """A size for people: MiB below one GiB."""
+    """Format a size for a message: in GiB, or in MiB if it is below one GiB."""
     return f"{nbytes / _GIB:.2f} GiB" if nbytes >= _GIB else f"{nbytes / _MIB:.4g} MiB"
 
 
 def map_undumped(
     fd: int, nbytes: int, flags: int = mmap.MAP_SHARED, *, writable: bool = True, offset: int = 0
 ) -> mmap.mmap:
-    """Map snapshot memory so that core files leave it out; ``fd`` -1: new memory."""
+    """Map snapshot memory so that core dumps leave it out. With ``fd`` -1 it is anonymous."""
     protection = mmap.PROT_READ | (mmap.PROT_WRITE if writable else 0)
     mapping = mmap.mmap(fd, nbytes, flags, protection, offset=offset)
-    _keep_out_of_cores(mapping)
+    _exclude_from_core_dumps(mapping)
     return mapping
 
 
-def _keep_out_of_cores(mapping: mmap.mmap) -> None:
+def _exclude_from_core_dumps(mapping: mmap.mmap) -> None:
     with suppress(OSError):  # a sandbox may not know this advice
         mapping.madvise(mmap.MADV_DONTDUMP)
 
 
 def map_fd(fd: int, nbytes: int, *, writable: bool = True) -> memoryview:
-    """Map ``nbytes`` of a memfd; unmapped when the view and what was cut from it are gone."""
+    """Map ``nbytes`` of a memfd. It is unmapped when the view and all its slices are gone."""
     if nbytes == 0:
         return memoryview(b"")
     mapping = map_undumped(fd, nbytes, writable=writable)
@@ -191,84 +213,106 @@ def map_fd(fd: int, nbytes: int, *, writable: bool = True) -> memoryview:
 
 
 def map_lazily(nbytes: int) -> memoryview:
-    """Private zeros, which take memory only where they are written."""
+    """Return private, zeroed memory that takes up pages only where it is written."""
     mapping = map_undumped(-1, nbytes, mmap.MAP_PRIVATE | _MAP_NORESERVE)
     place_mapping(mapping)
     return memoryview(mapping)
 
 
 def map_image(slot_fd: int, offset: int, block_fd: int, *, keep_block: bool = False) -> memoryview:
-    """Map the first ``offset`` bytes of a slot and a frozen block's data as one writable image.
+    """Map a slot and its frozen block as one contiguous, writable image of a rank's snapshot.
 
-    With ``keep_block``, writes to the block's part stay in this process. Raises OSError.
+    The image is the first ``offset`` bytes of the slot, followed by the block's data. With
+    ``keep_block`` the block is mapped copy-on-write, so that writes don't change it. Raises
+    OSError.
     """
     block_bytes = os.fstat(block_fd).st_size - LABEL_BYTES
+
+    # Reserve one range of addresses, and map the two files over it. Python's mmap can't map at a
+    # given address, so libc does that. Freeing `mapping` unmaps both files.
     private = mmap.MAP_PRIVATE | _MAP_NORESERVE
-    mapping = mmap.mmap(-1, offset + block_bytes, flags=private)  # unmaps both parts
+    mapping = mmap.mmap(-1, offset + block_bytes, flags=private)
     view = memoryview(mapping)
     start = ctypes.addressof(ctypes.c_char.from_buffer(view))
     map_at = ctypes.CDLL(None, use_errno=True).mmap
     map_at.restype = ctypes.c_void_p
     map_at.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_int64)
+
     protection = mmap.PROT_READ | mmap.PROT_WRITE
     block_flags = private if keep_block else mmap.MAP_SHARED
-    for address, nbytes, flags, fd, skipped in (
+    for address, nbytes, flags, fd, file_offset in (
         (start, offset, mmap.MAP_SHARED, slot_fd, 0),
         (start + offset, block_bytes, block_flags, block_fd, LABEL_BYTES),
     ):
-        if map_at(address, nbytes, protection, flags | _MAP_FIXED, fd, skipped) != address:
+        if map_at(address, nbytes, protection, flags | _MAP_FIXED, fd, file_offset) != address:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    _keep_out_of_cores(mapping)  # only now: the parts have replaced the first mapping
+
+    # This comes last, because mapping the files would have discarded the advice.
+    _exclude_from_core_dumps(mapping)
     return view
 
 
 def populate(view: memoryview) -> None:
-    """Enter the pages of a writable map into this process's page table, without the GIL.
+    """Enter the pages of a writable mapping into this process's page table, without the GIL.
 
-    Saves a fault per page later; where the kernel does not know how, nothing happens.
+    This saves a page fault for each page later. On a kernel that can't do it, nothing happens.
     """
     if view.nbytes:
         address = ctypes.addressof(ctypes.c_char.from_buffer(view))
-        before = address % _PAGE_BYTES  # a part of an image may begin inside a 64 KiB page
-        size = ctypes.c_size_t(before + view.nbytes)
-        _libc.madvise(ctypes.c_void_p(address - before), size, _MADV_POPULATE_WRITE)
+        # madvise needs the start of a page, but with 64 KiB pages a view may begin inside one.
+        offset_in_page = address % _PAGE_BYTES
+        size = ctypes.c_size_t(offset_in_page + view.nbytes)
+        _libc.madvise(ctypes.c_void_p(address - offset_in_page), size, _MADV_POPULATE_WRITE)
 
 
 class Budget:
-    """How much memory the slots of one node may take, of what was available at the start."""
+    """Counts a node's snapshot memory against the limit of ``snapshot.memory_share_max``.
+
+    The ``SlotStore`` owns it. Slots, frozen blocks, parity and the cache of fetched chunks are
+    charged to it before they are allocated. ``memory_planner.py`` decides what to ask for.
+
+    Args:
+        share_max: the share that may be taken of the memory that is available at the start.
+        slots: the configured number of slots for each rank, for messages.
+        taken_bytes: the memory that an earlier manager left. It counts as available and as taken.
+    """
 
     def __init__(self, *, share_max: float, slots: int, taken_bytes: int) -> None:
         self._share_max = share_max
         self._slots = slots
         self._taken_bytes = taken_bytes
-        self.spare_bytes = 0  # allocated for slots that no rank has yet
+        self.spare_bytes = 0  # allocated in advance by SpareSlots, and not charged yet
         self._available_bytes = available_memory_bytes() + taken_bytes
-        self._lock = threading.Lock()  # slots of parity are made in another thread
+        self._lock = threading.Lock()  # parity slots are allocated in another thread
 
     @property
     def taken_bytes(self) -> int:
-        """What is counted so far."""
+        """The memory that has been charged so far."""
         return self._taken_bytes
 
     @property
     def allowed_bytes(self) -> int:
-        """The most that may be taken in all."""
+        """The most memory that may be charged in total."""
         return int(self._available_bytes * self._share_max)
 
     def room_bytes(self) -> int:
-        """How much more may be taken now for what only saves time, such as a cache."""
+        """Return how much more may be taken for something that only saves time, such as a cache.
+
+        Such memory has to stay within the budget, and also leave the job its margin.
+        """
         memory = host_memory()
         free_bytes = memory.free_bytes - int(MARGIN * memory.limit_bytes)
         return min(self.allowed_bytes - self._taken_bytes, free_bytes + self.spare_bytes)
 
     def take(self, rank: int, nbytes: int, *, all_bytes: int = 0, slots: int = 0) -> None:
-        """Count ``nbytes`` more for ``rank``'s slots; MemoryShortError when that is too much.
+        """Charge ``nbytes`` for a rank's slots, or raise MemoryShortError with advice for the user.
 
-        ``all_bytes`` is what the slots of every rank of the node will take if they are alike;
-        ``slots`` is their number for each rank, if not the configured one.
+        The other arguments only serve that message. ``all_bytes`` is what the slots of all local
+        ranks will take if the ranks are alike. ``slots`` is their number for each rank, or 0 for
+        the configured number.
         """
         if nbytes <= 0:
-            return  # what is taken already is never too much, whatever memory is left now
+            return  # slots that are already large enough are never refused
         with self._lock:
             self._take(rank, nbytes, all_bytes, slots or self._slots)
 
@@ -291,7 +335,10 @@ class Budget:
         self._taken_bytes = total
 
     def count(self, nbytes: int) -> None:
-        """Count ``nbytes`` more, of whatever; MemoryShortError, in half a sentence."""
+        """Charge ``nbytes`` for something other than a rank's slots, or raise MemoryShortError.
+
+        The error's text is only the reason. The caller says what the memory was for.
+        """
         limit = int(self._available_bytes * self._share_max)
         free = available_memory_bytes()
         with self._lock:
@@ -303,6 +350,6 @@ class Budget:
             self._taken_bytes += nbytes
 
     def give_back(self, nbytes: int) -> None:
-        """``nbytes`` were not taken after all, or are free again."""
+        """Refund ``nbytes`` that have been freed, or that could not be allocated."""
         with self._lock:
             self._taken_bytes -= nbytes

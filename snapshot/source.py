@@ -1,4 +1,12 @@
-"""One connection on which a thread asks another node's snapshot manager for data."""
+"""The client with which one thread requests data from another node's snapshot manager.
+
+``parity/chunks.py`` is the server, and ``network.py`` keeps these connections for reuse. Small
+requests return their answer. Requests for bytes return a :class:`RemoteChunk` at once, which the
+caller reads as a stream. So one thread can have requests to several nodes under way.
+
+In identifiers, a ``version`` is a snapshot's ID. A ``chunk`` is a node's share of a stripe, except
+in :meth:`Source.by_digest`, and a ``row`` is a parity chunk.
+"""
 
 from __future__ import annotations
 
@@ -39,19 +47,25 @@ from ftrain.snapshot.protocol.messages import (
     Working,
 )
 
-TIMEOUT_S = 10.0  # without anything moving
+TIMEOUT_S = 10.0  # how long a connection may go without any progress
 _Answer = TypeVar("_Answer")
 
 
 class Source:
-    """Another node's manager, as one thread asks it; connects when it is asked first.
+    """A blocking connection to another node's snapshot manager, for one thread at a time.
 
-    Raises PeerLostError, AuthenticationError, RemoteProtocolError, or StateError for what it says
-    it has not.  After an error the connection is made anew.  ``on_progress`` is called whenever
-    the other manager says that it is working on an answer.
+    It connects on first use, and again after an error or an answer that was not read to its end.
+    Requests raise StateError if the other manager refuses them, and PeerLostError,
+    AuthenticationError or RemoteProtocolError if the connection fails.
+
+    Args:
+        address: where that manager listens, or "" if that is not known yet.
+        on_progress: called whenever that manager says that it is still working on an answer.
     """
 
-    urgent = False  # see ChunkRequest
+    # Whether training waits for the data chunks. If not, they are sent at low priority and with a
+    # digest. `Connections` sets this whenever it lends the source to a thread.
+    urgent = False
 
     def __init__(
         self,
@@ -67,15 +81,20 @@ class Source:
         self._identity = identity
         self._secret = secret
         self._channel: BlockingChannel | None = None
-        self._chunk: RemoteChunk | None = None  # the newest
+        self._chunk: RemoteChunk | None = None  # the stream of the newest request for bytes
 
     @property
     def idle(self) -> bool:
-        """Whether it is connected, and every answer has been read."""
+        """Whether the connection is open and every answer has been read, so it can be reused."""
         return self._channel is not None and (self._chunk is None or self._chunk.finished)
 
     def connect(self, local_host: str = "", timeout_s: float = TIMEOUT_S) -> BlockingChannel:
-        """Connect from that address, unless the connection is still usable."""
+        """Return the connection, after opening a new one if the old one is not usable.
+
+        ``local_host`` is the local address to connect from; with "", the kernel chooses.
+        ``timeout_s`` applies only to connecting.
+        """
+        # An idle connection is readable only if the other side has closed it, or is out of step.
         if self._channel is None or not self.idle or self._channel.readable():
             self.close()
             if not self.address:
@@ -91,23 +110,24 @@ class Source:
         return self._channel
 
     def close(self) -> None:
-        """End the connection; what was under way is given up."""
+        """Close the connection, and abandon any answer that has not been read."""
         if self._channel is not None:
             self._channel.close()
-            self._channel = self._chunk = None
+            self._channel = None
+            self._chunk = None
 
     def interrupt(self) -> None:
-        """Make a wait for this source raise soon; call it from another thread."""
-        channel = self._channel
+        """Make a wait for this source raise PeerLostError. Call this from another thread."""
+        channel = self._channel  # read once, because the other thread may reset it
         if channel is not None:
             channel.interrupt()
 
     def interfaces(self) -> tuple[str, ...]:
-        """The other manager's addresses on ``snapshot.interfaces``."""
+        """Return the other manager's address on each of ``snapshot.interfaces``; "" if unusable."""
         return self._ask(InterfacesRequest(), InterfacesAnswer).addresses
 
     def bundle(self, version: VersionId) -> NodeRow:
-        """What of a version is protected there."""
+        """Return the sizes and digests of the other node's snapshots of ``version``."""
         answer = self._ask(BundleRequest(version), BundleAnswer)
         if answer.reason:
             raise StateError(f"node {self.node}: {answer.reason}")
@@ -118,11 +138,18 @@ class Source:
             raise RemoteProtocolError(f"node {self.node} sent a broken list of snapshots") from None
 
     def sound(self, round_: RoundId, lost: int, within: StripeRange | None = None) -> SoundAnswer:
-        """See :class:`SoundRequest`."""
+        """Ask which parts of a round the other node holds without damage.
+
+        That node hashes only ``within``, or everything if that is None. It lists nothing unless
+        node ``lost`` is in its parity group.
+        """
         return self._ask(SoundRequest(round_, lost, within), SoundAnswer)
 
     def frozen_digests(self, version: VersionId, chunk: int, chunk_bytes: int) -> bytes:
-        """See :meth:`FrozenDigests.of_chunk`; takes long the first time."""
+        """Return the digests of a chunk's frozen data, as :meth:`FrozenDigests.of_chunk` does.
+
+        The first request takes long, because the other node has to hash the data.
+        """
         answer = self._ask(FrozenRequest(version, chunk, chunk_bytes), FrozenAnswer)
         if answer.reason:
             raise StateError(f"node {self.node}: {answer.reason}")
@@ -131,38 +158,39 @@ class Source:
     def chunk(
         self, version: VersionId, chunk: int, chunk_bytes: int, nbytes: int, start: int = 0
     ) -> RemoteChunk:
-        """The first bytes of a chunk of images, without those before ``start``."""
+        """Request the bytes from offset ``start`` up to offset ``nbytes`` of a data chunk."""
         request = ChunkRequest(version, chunk, chunk_bytes, nbytes, start, self.urgent)
         return self._open(request, nbytes, start)
 
     def row(
         self, round_: RoundId, stripe: int, row: int, nbytes: int, start: int = 0
     ) -> RemoteChunk:
-        """Request the bytes from ``start`` to ``nbytes`` of a chunk of parity."""
+        """Request the bytes from offset ``start`` up to offset ``nbytes`` of a parity chunk."""
         request = RowRequest(round_, stripe, row, nbytes, start)
         return self._open(request, nbytes, start)
 
     def sum(
         self, round_: RoundId, within: StripeRange, inputs: tuple[SumInput, ...], block_bytes: int
     ) -> RemoteChunk:
-        """See :class:`SumRequest`."""
+        """Request the sum of ``inputs``, which the other node fetches and adds up in blocks."""
         request = SumRequest(round_, within, inputs, block_bytes)
         return self._open(request, within.stop, within.start)
 
     def by_digest(self, version: VersionId, chunk: ChunkId) -> RemoteChunk:
-        """A chunk or small section of any of its images, not verified."""
+        """Request the bytes with this digest from any of the node's snapshots, unverified."""
         return self._open(DigestRequest(version, chunk), chunk.nbytes)
 
     def _open(self, request: object, nbytes: int, start: int = 0) -> RemoteChunk:
-        """The answer is read with the first bytes, so requests to several nodes overlap."""
+        """Send a request for bytes, and return their stream without waiting for the answer."""
         channel = self._send(request)
         checked = isinstance(request, ChunkRequest) and not request.urgent
-        self._chunk = RemoteChunk(channel, nbytes, start, self._accept, checked)
+        self._chunk = RemoteChunk(channel, nbytes, start, self._receive_acceptance, checked)
         return self._chunk
 
-    def _accept(self) -> None:
+    def _receive_acceptance(self) -> None:
+        """Read the answer that precedes the bytes, and raise StateError if it is a refusal."""
         if reason := self._receive(ChunkAnswer).reason:
-            self._chunk = None
+            self._chunk = None  # No bytes follow, so the connection is idle again.
             raise StateError(f"node {self.node}: {reason}")
 
     def _ask(self, request: object, kind: type[_Answer]) -> _Answer:
@@ -179,6 +207,7 @@ class Source:
         return channel
 
     def _receive(self, kind: type[_Answer]) -> _Answer:
+        """Return the next answer, which must be a ``kind``. Heartbeats before it are skipped."""
         assert self._channel is not None
         try:
             while isinstance(answer := self._channel.receive(), Working):
@@ -193,9 +222,13 @@ class Source:
 
 
 class RemoteChunk:
-    """A chunk that another node sends, from ``start`` on; ``accept`` reads what precedes it.
+    """The stream of bytes that answers a request. It implements the protocol :class:`Chunk`.
 
-    ``checked``: a digest follows, which the last read compares with all of it.
+    Args:
+        nbytes: the offset in the chunk at which the stream ends.
+        start: the offset at which it begins.
+        accept: called before the first read, to receive the answer that precedes the bytes.
+        checked: whether a digest follows the bytes. The last read compares it with all of them.
     """
 
     def __init__(
@@ -209,24 +242,30 @@ class RemoteChunk:
         self._hash = xxhash.xxh3_128() if checked else None
         self.nbytes = nbytes
         self._channel = channel
-        self._at = start
+        self._offset = start
         self._accept = accept
 
     @property
     def finished(self) -> bool:
-        """Whether it was read to its end."""
-        return self._accept is None and self._at == self.nbytes
+        """Whether the stream has been read to its end, without an error."""
+        return self._accept is None and self._offset == self.nbytes
 
     def read_into(self, buffer: memoryview) -> None:
-        """See :class:`~ftrain.snapshot.parity.stripes.Chunk`."""
+        """Fill ``buffer`` with the next bytes.
+
+        Raises StateError if the request was refused, PeerLostError if the connection fails, and
+        CorruptionError if the digest does not match.
+        """
         if self._accept is not None:
             self._accept()
             self._accept = None
+
         self._channel.receive_raw(buffer)
         if self._hash is not None:
             self._hash.update(buffer)
-            if self._at + len(buffer) == self.nbytes:
-                self._channel.receive_raw(digest := memoryview(bytearray(DIGEST_BYTES)))
+            if self._offset + len(buffer) == self.nbytes:
+                digest = memoryview(bytearray(DIGEST_BYTES))
+                self._channel.receive_raw(digest)
                 if digest != self._hash.digest():
                     raise CorruptionError(f"data from {self._channel.peer} was damaged on its way")
-        self._at += len(buffer)
+        self._offset += len(buffer)

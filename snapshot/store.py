@@ -1,7 +1,13 @@
-"""Every image a node holds: its own ranks' slots, and small images of other nodes' ranks.
+"""The snapshots in a node's memory: its ranks' slots, and other nodes' non-sharded state.
 
-What a slot holds is what its header says; the bookkeeping beside it can always be rebuilt from the
-memory, which is how a new snapshot manager takes over from a dead one.
+An *image* is one rank's part of a snapshot, and a *slot* is the memfd that holds it. A *small
+image* has only a rank's non-sharded state, such as its RNG state and data position. Nodes send each
+other their small images, so that those survive the loss of a node. A :class:`Held` is the record
+that describes an image. In names, ``version`` identifies a snapshot.
+
+A slot's header is the truth about what the slot holds. The bookkeeping here can always be rebuilt
+from the headers, which is how a restarted manager takes over its predecessor's slots. Small images
+end with the manager's process, and the other nodes then announce them again.
 """
 
 from __future__ import annotations
@@ -23,28 +29,50 @@ from ftrain.snapshot.protocol.custody import LEAN_SLOTS, Custody, Grant, SlotEve
 from ftrain.snapshot.protocol.takeover import Takeover
 from ftrain.snapshot.spare_slots import SpareSlots
 
-_SMALLS_BYTES_MAX = 6 * 1024 * 1024  # in one gossip message, below the frame limit
+# The most bytes of small images in one announcement, which has to fit into one frame.
+_SMALLS_BYTES_MAX = 6 * 1024 * 1024
+# Small images are kept for every snapshot that needs them, and for this many others.
 _SMALL_VERSIONS_KEPT = 4
 
 Place = tuple[int, int]
-"""``(rank, slot)``."""
+"""Identifies a slot of this node as ``(rank, slot number)``."""
 
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """One image of a version; ``view`` stays valid while the version is pinned.
+    """One rank's image of a snapshot: a whole one in a slot, or a small one.
 
-    What was sealed may have been damaged since: who uses it verifies it.
+    A slot may be overwritten unless it is pinned with ``Custody.pin``, so pin it while ``view`` is
+    read. The bytes may have been damaged since they were sealed, so the reader has to verify them.
     """
 
     rank: int
     whole: bool
     view: memoryview
-    place: Place | None  # None for a small one
+    place: Place | None  # None for a small image
 
 
 class SlotStore:
-    """The memory of one node. Used from the manager's event loop only, except :meth:`allocate`."""
+    """Owns the memory of a node's slots, and knows which image each holds.
+
+    The ``Manager`` owns it. Only :meth:`allocate` may be called outside the event loop. The other
+    parts of the manager also reach these objects through it:
+
+    - ``custody``: the state of each slot, and the rules for overwriting one.
+    - ``takeover``: which ranks are dead, and which survivor completes which of their images.
+    - ``budget``: how much memory the snapshots may take.
+    - ``spare``: memory that was allocated while this node was a spare.
+    - ``blocks``: the ranks' frozen blocks.
+    - ``progress``: counts long work, for those who wait for it.
+    - ``cores``: how many worker threads the host affords.
+
+    Args:
+        slots: the most slots that a rank can have.
+        memory_share_max: the share of the available memory that snapshots may take.
+        taken_bytes: the size of the memfds that an earlier manager left.
+        handoff_dir: where spares learn the sizes of slots; "" if they allocate none in advance.
+        cores: this node's share of the host's cores; 0: all of them.
+    """
 
     def __init__(
         self,
@@ -64,20 +92,25 @@ class SlotStore:
         self.blocks = FrozenBlocks()
         self.progress = Progress()
         self.cores = Cores(cores)
-        self.numa_nodes: dict[int, int] = {}  # by rank; -1: it is not bound to one
-        self._regions: dict[Place, Region] = {}
-        self._held: dict[Place, Held] = {}
-        self._adopted: set[Place] = set()  # from an earlier manager
-        self._shares: dict[int, tuple[bytes, tuple[Share, ...]]] = {}  # by rank: of which index
-        self.smalls_too_large = False  # the newest announcement had to leave them out
+        self.numa_nodes: dict[int, int] = {}  # the NUMA node that each rank is bound to; -1: none
+
+        self._regions: dict[Place, Region] = {}  # the slots that have memory
+        self._held: dict[Place, Held] = {}  # the record of each sealed slot's image
+        self._adopted: set[Place] = set()  # the slots that an earlier manager left
+        # By rank: the digest of the index that seal() last read, and the shares that it lists.
+        self._last_shares: dict[int, tuple[bytes, tuple[Share, ...]]] = {}
+
+        self.smalls_too_large = False  # the newest announcement had to leave the small images out
+        # Other nodes' small images, by snapshot and rank: the record and the bytes of each.
         self._smalls: dict[VersionId, dict[int, tuple[Held, bytes]]] = {}
 
     # ------------------------------------------------------------ memory
 
     def adopt(self, rank: int, slot: int, fd: int) -> None:
-        """Take over an earlier manager's slot (and its descriptor) with what it holds.
+        """Take over a slot that an earlier manager left, with its image and the descriptor ``fd``.
 
-        A negative ``slot`` is a frozen block; those have to come first.
+        A negative ``slot`` is a frozen block. Adopt the blocks first, because reading a slot's
+        image may need its block.
         """
         if slot < 0:
             self.add_block(rank, Region(fd), slot)
@@ -90,55 +123,60 @@ class SlotStore:
         self.reload(rank, slot)
 
     def region(self, rank: int, slot: int) -> Region:
-        """The memory of a slot; KeyError when the rank never reserved any."""
+        """Return the memory of a slot; raises KeyError if it has none."""
         return self._regions[rank, slot]
 
     def view(self, rank: int, slot: int) -> memoryview:
-        """A slot's image as one writable run of bytes, with its frozen block if it has one."""
+        """Return a slot's image as one writable range, which includes its frozen block if any."""
         region = self._regions[rank, slot]
-        # A sealed image keeps its block even if damage hides which one that is.
+        # The block is not looked up again for a sealed image, so that the image keeps it even if
+        # damage to the header would hide which block that is.
         if self.custody.slots(rank)[slot].state is not SlotState.SEALED:
             self.blocks.find_link(rank, slot, region)
         link = self.blocks.link(rank, slot)
         return region.view if link is None else link.view
 
     def add_block(self, rank: int, block: Region, number: int | None = None) -> int:
-        """Take over a frozen block; returns its number."""
-        self.custody.slots(rank)  # so that it is given back when the rank leaves
+        """Take over a frozen block, by default as the rank's newest, and return its number."""
+        self.custody.slots(rank)  # registers the rank, so that drop_surplus() finds the block
         return self.blocks.add(rank, block, number)
 
     def drop_blocks(self, rank: int) -> list[Place]:
-        """Give back the frozen blocks that none of the rank's images needs; returns which.
+        """Free the frozen blocks that none of the rank's images needs, and return their places.
 
-        Only while the rank is not between filling a block and beginning an image with it.
+        Don't call it while the rank has filled a new block but not yet begun an image with it,
+        because that block would look unused.
         """
         for slot in range(self.custody.slots_per_rank):
             if (rank, slot) in self._regions:
-                self.view(rank, slot)
+                self.view(rank, slot)  # updates the slot's link to its block
         dropped = self.blocks.drop_unused(rank)
         self.budget.give_back(sum(dropped.values()))
         return [(rank, number) for number in dropped]
 
     def has_slots(self, rank: int) -> bool:
-        """Whether the rank ever had all the memory that it asked for."""
+        """Whether the rank has at least the fewest slots with which snapshots work."""
         return len(self.allocated(rank)) >= min(LEAN_SLOTS, self.custody.slots_per_rank)
 
     def allocated(self, rank: int) -> list[int]:
-        """The rank's slots that have memory."""
+        """Return the numbers of the rank's slots that have memory."""
         return [n for n in range(self.custody.slots_per_rank) if (rank, n) in self._regions]
 
     def slot_bytes(self, rank: int, slot: int) -> int:
-        """The size of a slot; 0 without memory."""
+        """Return the size of a slot, or 0 if it has no memory."""
         region = self._regions.get((rank, slot))
         return region.nbytes if region is not None else 0
 
     def slot_to_free(self, rank: int, *, may_write: bool) -> int | None:
-        """See :meth:`Custody.slot_to_free`."""
+        """Return the rank's slot that is needed least, or None if all are in use.
+
+        ``may_write`` says that the rank may still be writing the slot that it was granted.
+        """
         self._mark_allocated(rank)
         return self.custody.slot_to_free(rank, may_write=may_write)
 
     def drop_slot(self, rank: int, slot: int) -> bool:
-        """Give back the memory of a slot that nobody needs; False if it has none."""
+        """Close a slot that is not needed, and forget its image; False if it had no memory."""
         region = self._regions.pop((rank, slot), None)
         if region is None:
             return False
@@ -152,20 +190,28 @@ class SlotStore:
     def plan_growth(
         self, rank: int, nbytes: int, slots: Sequence[int] | None = None
     ) -> list[tuple[int, int]]:
-        """``(slot, bytes so far)`` of each slot that is too small, counted against the budget.
+        """Charge the budget for growing a rank's slots to ``nbytes``: the first of three steps.
 
-        ``slots``: of these alone.  MemoryShortError when they do not fit; otherwise
-        :meth:`grow` has to follow.
+        :meth:`allocate` and :meth:`grow` follow for each slot, or :meth:`growth_failed` if one of
+        them fails. ``slots`` limits it to these slots.
+
+        Returns ``(slot, current bytes)`` for each slot that is too small. Raises MemoryShortError
+        if the growth does not fit.
         """
         slots = range(self.custody.slots_per_rank) if slots is None else slots
-        short = [(n, size) for n in slots if (size := self.slot_bytes(rank, n)) < nbytes]
+        sizes = [(slot, self.slot_bytes(rank, slot)) for slot in slots]
+        too_small = [(slot, size) for slot, size in sizes if size < nbytes]
         all_bytes = nbytes * len(slots) * max(1, len(self.custody.local_ranks))
-        growth = sum(nbytes - size for _, size in short)
+        growth = sum(nbytes - size for _, size in too_small)
         self.budget.take(rank, growth, all_bytes=all_bytes, slots=len(slots))
-        return short
+        return too_small
 
     def allocate(self, rank: int, slot: int, nbytes: int) -> int:
-        """Allocate a slot's memory; returns its descriptor. Takes long: run it in a thread."""
+        """Allocate a slot's pages, and return a descriptor for :meth:`grow`.
+
+        It takes long, so run it in a thread. An existing slot is enlarged in place, and a new one
+        starts from the spare's memory if there is any. Raises MemoryShortError or OSError.
+        """
         region = self._regions.get((rank, slot))
         fd = self.spare.take(nbytes) if region is None else os.dup(region.fd)
         if fd is None:
@@ -178,7 +224,10 @@ class SlotStore:
         return fd
 
     def grow(self, rank: int, slot: int, fd: int) -> Region:
-        """Map what :meth:`allocate` returned; what the slot held stays in it. OSError."""
+        """Map the descriptor that :meth:`allocate` returned, and make it the slot's memory.
+
+        An enlarged slot keeps its image. Raises OSError if mapping fails.
+        """
         try:
             region = Region(fd)
         except OSError:
@@ -188,16 +237,22 @@ class SlotStore:
         if old is not None:
             old.close()
         self._regions[rank, slot] = region
-        self.custody.slots(rank)  # a rank that left meanwhile is known again, and so given back
+        # The rank may have left this node during the allocation. This registers it again, so that
+        # drop_surplus() finds the slot.
+        self.custody.slots(rank)
         return region
 
     @property
     def memory_bytes(self) -> int:
-        """What all slots and frozen blocks take."""
+        """The total size of all slots and frozen blocks."""
         return sum(region.nbytes for region in self._regions.values()) + self.blocks.memory_bytes
 
     def growth_settled(self) -> None:
-        """Free the spare's slots that the ranks did not need; tell other spares rank 0's sizes."""
+        """Act on the slots' final sizes, once they have stopped growing.
+
+        Memory that this node allocated as a spare, and that no rank took, is freed. Rank 0's node
+        also tells the spares its sizes.
+        """
         ranks = self.custody.local_ranks
         if ranks and all(len(self.allocated(rank)) > 1 for rank in ranks):
             self.spare.release()
@@ -205,11 +260,11 @@ class SlotStore:
             self.spare.announce([region.nbytes for region in self._regions.values()])
 
     def growth_failed(self, nbytes: int) -> None:
-        """``nbytes`` of what :meth:`plan_growth` counted were not allocated."""
+        """Refund ``nbytes`` that were charged to the budget but could not be allocated."""
         self.budget.give_back(nbytes)
 
     def drop_surplus(self) -> list[Place]:
-        """Give back the memory of ranks that are no longer here; returns which slots."""
+        """Free the unneeded memory of ranks that have left this node, and return its places."""
         dropped = []
         for rank in self.custody.surplus():
             dropped += [(rank, n) for n in self.allocated(rank) if self.drop_slot(rank, n)]
@@ -220,7 +275,10 @@ class SlotStore:
     # ------------------------------------------------------------ slots
 
     def grant(self, rank: int, version: VersionId | None, *, patient: bool = False) -> Grant:
-        """See :meth:`Custody.grant`; also refused before the rank reserved memory."""
+        """Choose the slot that the rank writes next, or deny it one; see :meth:`Custody.grant`.
+
+        Any image in the chosen slot is forgotten. A rank that has reserved no memory is denied.
+        """
         if not self.allocated(rank):
             return Grant(-1, "no memory reserved")
         self._mark_allocated(rank)
@@ -229,48 +287,62 @@ class SlotStore:
         return grant
 
     def claim(self, rank: int, slot: int, version: VersionId | None) -> bool:
-        """A rank says that ``slot`` is its own, writing ``version`` (None: nothing yet).
+        """Accept a rank's claim that it was granted ``slot``, and return whether it is valid.
 
-        False when its image is sealed, or when what is in an unwritten slot has to be kept.
+        A rank claims its slot when it reconnects. ``version`` is the snapshot that it writes there,
+        or None if it has written nothing yet. The claim fails if the slot has no memory, if that
+        snapshot is already sealed in it, or if the slot is unwritten and its older image has to be
+        kept.
         """
         if (rank, slot) not in self._regions:
             return False
         state = self.custody.slots(rank)[slot]
-        if state.state is SlotState.SEALED and (
-            state.version == version or (version is None and not self.custody.spare(rank, slot))
-        ):
-            return False
+        if state.state is SlotState.SEALED:
+            if state.version == version:
+                return False
+            if version is None and not self.custody.spare(rank, slot):
+                return False
+
         self.custody.writes(rank, slot, version)
         self._held.pop((rank, slot), None)
         return True
 
     def seal(self, rank: int, slot: int, version: VersionId) -> None:
-        """The rank says its image is complete; CorruptionError or StateError when it is not."""
+        """Record that the slot holds the rank's complete image of ``version``, as the rank says.
+
+        The claim is checked against the image's header, and the data is not read. Raises
+        CorruptionError or StateError if the header disagrees.
+        """
         state = self.custody.slots(rank)[slot]
         if state.state is SlotState.SEALED and state.version == version:
-            return  # said twice
-        held = self._glance(rank, slot)
+            return  # the rank repeats its message after reconnecting
+
+        held = self._record_from_header(rank, slot)
         if held is None:
             reader = self.reader(rank, slot)
             reader.require(run_id=self.run_id, rank=rank, state=ImageState.SEALED)
             held = held_of(reader)
-            self._shares[rank] = (reader.header.index_digest, reader.shares)
+            self._last_shares[rank] = (reader.header.index_digest, reader.shares)
         if held.version != version or not held.whole:
             raise StateError(f"slot {slot} of rank {rank} is not a complete snapshot of {version}")
+
         self.custody.seal(rank, slot, version)
         self._held[rank, slot] = held
 
     def withdraw(self, rank: int, version: VersionId) -> bool:
-        """The rank's image of ``version`` is wrong; False when there is none."""
+        """Forget the rank's image of ``version``, which is wrong; False if there was none."""
         slots = self.custody.withdraw(rank, version)
         for slot in slots:
             self._held.pop((rank, slot), None)
         return bool(slots)
 
     def vacate(self, rank: int) -> int:
-        """A slot of the rank in which nothing has to be kept, now empty; StateError."""
+        """Empty one of the rank's slots for a rebuilt image, and return its number.
+
+        Slots that already have memory are preferred. Raises StateError if all are in use.
+        """
         self._mark_allocated(rank)
-        slots = sorted(enumerate(self.custody.slots(rank)), key=lambda one: not one[1].allocated)
+        slots = sorted(enumerate(self.custody.slots(rank)), key=lambda pair: not pair[1].allocated)
         for number, slot in slots:
             if slot.state is SlotState.WRITING or not self.custody.spare(rank, number):
                 continue
@@ -281,11 +353,16 @@ class SlotStore:
         raise StateError(f"rank {rank} has no slot that may be written")
 
     def reload(self, rank: int, slot: int) -> None:
-        """Nobody writes this slot any more (that we know of): it holds what its header says."""
+        """Set a slot's state from its header, unless the slot is known to be sealed.
+
+        This is for a slot whose writer can't report on it: an adopted or rebuilt slot, or a dead
+        rank's. A sealed header makes the slot sealed, a begun one leaves it being written, and
+        without a valid header it is empty.
+        """
         state = self.custody.slots(rank)[slot]
         if state.state is SlotState.SEALED:
             return
-        reader = self._readable(rank, slot)
+        reader = self._try_reader(rank, slot)
         if reader is None:
             if state.state is SlotState.WRITING:
                 self.custody.abandon(rank, slot)
@@ -296,76 +373,90 @@ class SlotStore:
             self.custody.writes(rank, slot, reader.identity.version)
 
     def reload_rank(self, rank: int) -> None:
-        """Reload every slot that a dead rank was writing.
-
-        An adopted slot may be one of them, if the earlier manager had granted it to the rank.
-        """
+        """Set the state of each slot that a dead rank may have been writing from its header."""
         for slot, state in enumerate(self.custody.slots(rank)):
+            # The earlier manager may have granted an adopted slot ahead, and the rank may have
+            # overwritten it without ever reaching this manager. So the claim is made on the rank's
+            # behalf. It fails if the header still names the same snapshot.
             may_be_stale = state.state is SlotState.SEALED and (rank, slot) in self._adopted
-            if may_be_stale and (reader := self._readable(rank, slot)) is not None:
-                self.claim(rank, slot, reader.identity.version)  # unless it has the same version
+            if may_be_stale and (reader := self._try_reader(rank, slot)) is not None:
+                self.claim(rank, slot, reader.identity.version)
             if state.state is SlotState.WRITING:
                 self.reload(rank, slot)
 
     def give_up(self, rank: int, slot: int) -> None:
-        """The rank left this slot for good: what is unfinished in it is worth nothing."""
+        """Take back a slot that its rank won't write any more. Only a sealed image stays in it."""
         self.reload(rank, slot)
         if self.custody.slots(rank)[slot].state is SlotState.WRITING:
             self.custody.abandon(rank, slot)
 
     def reader(self, rank: int, slot: int) -> ImageReader:
-        """The image in a slot; CorruptionError or StateError when there is none."""
+        """Return a reader for the slot's image, or raise CorruptionError or StateError."""
         return ImageReader(self.view(rank, slot), where=f"slot {slot} of rank {rank}")
 
     def share_keys(self, rank: int, slot: int) -> frozenset[str] | None:
-        """Which shares the image in a slot holds; None when its header can't be read."""
-        reader = self._readable(rank, slot)
+        """Return the keys of the shares in a slot's image, or None if its header can't be read.
+
+        A key names a set of ranks that hold identical bytes. A survivor can complete a dead rank's
+        image only if its own image has all of that image's keys.
+        """
+        reader = self._try_reader(rank, slot)
         return None if reader is None else frozenset(share.key for share in reader.shares)
 
-    # ------------------------------------------------------------ versions
+    # ------------------------------------------------------------ snapshots
 
     def inventory(self) -> tuple[Held, ...]:
-        """Every image here, whole and small."""
+        """Return the records of all images here: the whole ones, and then the small ones."""
         whole = [self._held[place] for place in sorted(self._held)]
-        own = {(held.version, held.rank) for held in whole}
+        whole_keys = {(held.version, held.rank) for held in whole}
         small = [
             held
             for version in sorted(self._smalls)
             for rank, (held, _) in sorted(self._smalls[version].items())
-            if (version, rank) not in own
+            if (version, rank) not in whole_keys
         ]
         return (*whole, *small)
 
     def images(self, version: VersionId, ranks: Iterable[int] = ()) -> list[Image]:
-        """Every image of ``version`` here, or those of ``ranks``."""
+        """Return this node's images of ``version`` in rank order; if given, only of ``ranks``.
+
+        A rank's whole image takes precedence over its small one.
+        """
         images = {
             rank: Image(rank, False, memoryview(data), None)
             for rank, (_, data) in self._smalls.get(version, {}).items()
         }
         for rank, slot in self.custody.sealed(version):
-            images[rank] = Image(rank, True, self._raw(rank, slot), (rank, slot))
+            images[rank] = Image(rank, True, self._image_view(rank, slot), (rank, slot))
         wanted = set(ranks)
         return [images[rank] for rank in sorted(images) if not wanted or rank in wanted]
 
     def announcement(self, version: VersionId, node: int, incarnation: int) -> Sealed:
-        """What the other nodes are told about a version that is complete here."""
+        """Build the message that tells other nodes that all local ranks have sealed ``version``.
+
+        It has each rank's record and small image. If the small images are too large together, they
+        are left out, and the snapshot commits without other nodes having them.
+        """
         places = [place for place in self.custody.sealed(version) if place in self._held]
-        smalls = [self._small(*place) for place in places]
+        smalls = [self._small_image(*place) for place in places]
         self.smalls_too_large = sum(map(len, smalls)) > _SMALLS_BYTES_MAX
         if self.smalls_too_large:
-            smalls = [b""] * len(smalls)  # the others can't keep them; commit goes on
+            smalls = [b""] * len(smalls)
         return Sealed(
             version, node, incarnation, tuple(self._held[place] for place in places), tuple(smalls)
         )
 
     def records(self, version: VersionId) -> tuple[Held, ...]:
-        """The records of the images of ``version`` that are sealed here."""
+        """Return the records of the whole images of ``version`` that are sealed here."""
         return tuple(
             self._held[place] for place in self.custody.sealed(version) if place in self._held
         )
 
     def keep_smalls(self, sealed: Sealed) -> None:
-        """Keep another node's small images; RemoteProtocolError when they are not what they say."""
+        """Keep the small images in another node's announcement.
+
+        Raises RemoteProtocolError if they are damaged or don't match their records.
+        """
         if len(sealed.smalls) != len(sealed.held):
             raise RemoteProtocolError(
                 f"node {sealed.node} announced snapshots without non-sharded state"
@@ -373,19 +464,20 @@ class SlotStore:
         kept: dict[int, tuple[Held, bytes]] = {}
         for held, data in zip(sealed.held, sealed.smalls, strict=True):
             if data:
-                kept[held.rank] = (self._as_small(held, data, sealed.version), data)
+                kept[held.rank] = (self._check_small_image(held, data, sealed.version), data)
         if kept:
             self._smalls.setdefault(sealed.version, {}).update(kept)
         self._trim_smalls()
 
-    # ------------------------------------------------------------ inside
+    # ------------------------------------------------------------ helpers
 
     def _mark_allocated(self, rank: int) -> None:
+        """Tell the custody which of the rank's slots have memory, before it chooses one."""
         for number, slot in enumerate(self.custody.slots(rank)):
             slot.allocated = (rank, number) in self._regions
 
-    def _raw(self, rank: int, slot: int) -> memoryview:
-        """The image in a slot, or all of the slot when damage hides where the image ends."""
+    def _image_view(self, rank: int, slot: int) -> memoryview:
+        """Return a sealed image read-only, or the whole slot if damage hides where it ends."""
         view = self.view(rank, slot).toreadonly()
         try:
             header = sealed_header(view, f"slot {slot} of rank {rank}")
@@ -393,27 +485,37 @@ class SlotStore:
             return view
         return view[: header.layout.total_bytes]
 
-    def _small(self, rank: int, slot: int) -> bytes:
-        """The small image of a sealed one; b"" when that is damaged."""
+    def _small_image(self, rank: int, slot: int) -> bytes:
+        """Return the small image made from a sealed slot, or ``b""`` if the slot is damaged."""
         try:
             return small_image(self.reader(rank, slot))
         except (CorruptionError, StateError):
             return b""
 
-    def _glance(self, rank: int, slot: int) -> Held | None:
-        """The record of a sealed image from its header alone, if its index is the same as last
-        time: reading the index of a large model costs more than all the rest of a step."""
+    def _record_from_header(self, rank: int, slot: int) -> Held | None:
+        """Return a sealed image's record from its header alone, or None if the index is needed.
+
+        This is the fast path of :meth:`seal`, because reading a large model's index costs more than
+        everything else that a snapshot needs here. The record takes only the shares from the index,
+        so the previous ones are reused while the index's digest is unchanged.
+        """
+        # The header has two records, and sealing writes the second.
         record = bytes(self.view(rank, slot)[RECORD_BYTES : 2 * RECORD_BYTES])
         header = read_record(record, f"slot {slot} of rank {rank}")
-        index_digest, shares = self._shares.get(rank, (b"", ()))
+        index_digest, shares = self._last_shares.get(rank, (b"", ()))
         if header is None or header.state is not ImageState.SEALED:
             return None
-        who = header.identity
-        if header.index_digest != index_digest or (who.run_id, who.rank) != (self.run_id, rank):
+        identity = header.identity
+        is_this_ranks = (identity.run_id, identity.rank) == (self.run_id, rank)
+        if header.index_digest != index_digest or not is_this_ranks:
             return None
-        return Held(who.version, rank, header.digest, shares, header.whole, header.collectives)
+        return Held(identity.version, rank, header.digest, shares, header.whole, header.collectives)
 
-    def _as_small(self, held: Held, data: bytes, version: VersionId) -> Held:
+    def _check_small_image(self, held: Held, data: bytes, version: VersionId) -> Held:
+        """Check another node's small image, and return its record; raises RemoteProtocolError.
+
+        ``held`` is the record of the whole image that it was made from.
+        """
         try:
             reader = ImageReader(data, where=f"non-sharded state of rank {held.rank}")
             reader.require(run_id=self.run_id, rank=held.rank, state=ImageState.SEALED)
@@ -426,12 +528,13 @@ class SlotStore:
         return replace(held, whole=False, digest=held_of(reader).digest)
 
     def _trim_smalls(self) -> None:
-        spare = [v for v in sorted(self._smalls) if not self.custody.needs_smalls(v)]
-        for version in spare[:-_SMALL_VERSIONS_KEPT]:
+        """Drop the small images of snapshots that don't need them, except for the newest few."""
+        unneeded = [v for v in sorted(self._smalls) if not self.custody.needs_smalls(v)]
+        for version in unneeded[:-_SMALL_VERSIONS_KEPT]:
             del self._smalls[version]
 
-    def _readable(self, rank: int, slot: int) -> ImageReader | None:
-        """The slot's image if there is one, sealed or begun, of this run and rank."""
+    def _try_reader(self, rank: int, slot: int) -> ImageReader | None:
+        """Return a reader if the slot has a sealed or begun image of this run and rank, or None."""
         try:
             reader = self.reader(rank, slot)
             reader.require(run_id=self.run_id, rank=rank)
@@ -441,5 +544,5 @@ class SlotStore:
 
 
 def places_of(images: Sequence[Image]) -> list[Place]:
-    """The slots that have to be pinned while these images are read."""
+    """Return the slots that have to be pinned while these images are read."""
     return [image.place for image in images if image.place is not None]

@@ -1,4 +1,4 @@
-"""How many lanes a host gets, and which interfaces they use."""
+"""How many worker threads a host gets, and which interfaces they use."""
 
 import asyncio
 import os
@@ -19,7 +19,7 @@ from ftrain.snapshot.network import Connections, Interfaces, Network
 from ftrain.snapshot.protocol.messages import InterfacesAnswer
 
 
-def test_background_lanes_follow_the_cores_that_training_leaves_free(monkeypatch):
+def test_background_threads_follow_the_cores_that_training_leaves_free(monkeypatch):
     host = SimpleNamespace(now_s=0, busy_s=0)
     monkeypatch.setattr(lanes, "usable_cores", lambda: 64)
     monkeypatch.setattr(lanes, "time", SimpleNamespace(monotonic=lambda: host.now_s))
@@ -48,7 +48,7 @@ def test_the_load_counts_only_idle_cores_that_no_quota_withholds(
     assert load.busy_share() == share
 
 
-def test_lanes_run_together_and_raise_only_when_all_have_stopped():
+def test_worker_threads_run_together_and_raise_only_when_all_have_stopped():
     together, ended = threading.Barrier(4, timeout=30), []
 
     def work(number):
@@ -101,7 +101,7 @@ def paths(connections, count):
         return Counter((one.getsockname()[0], one.getpeername()[0]) for one in sockets)
 
 
-def test_lanes_spread_over_the_interfaces_and_avoid_a_dead_one(peer):
+def test_connections_spread_over_the_interfaces_and_avoid_a_dead_one(peer):
     connections, stop, warnings = peer
     first, second = ("127.0.1.2", "127.0.1.1"), ("127.0.2.2", "127.0.2.1")
     assert paths(connections, 6) == {first: 3, second: 3}

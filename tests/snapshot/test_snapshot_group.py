@@ -151,16 +151,16 @@ def test_a_version_that_one_node_skipped_blocks_nobody(tmp_path: Path) -> None:
             manager.newest_committed(v(1))
         assert one.capture(2)  # node 1 skips this one
         assert two.capture(3)
-        until(lambda: one.capture(one.client._newest.step + 1))
-        step = one.client._newest.step
-        until(lambda: two.capture(step) or two.client._newest.step >= step)
+        until(lambda: one.capture(one.client._newest_begun.step + 1))
+        step = one.client._newest_begun.step
+        until(lambda: two.capture(step) or two.client._newest_begun.step >= step)
         until(lambda: _both_capture(one, two))
         for manager in pair:
             manager.newest_committed(v(4))
 
 
 def _both_capture(one: Rank, two: Rank) -> bool:
-    step = max(one.client._newest.step, two.client._newest.step) + 1
+    step = max(one.client._newest_begun.step, two.client._newest_begun.step) + 1
     first, second = one.capture(step), two.capture(step)
     return first is not None and second is not None
 
@@ -225,7 +225,9 @@ def test_reader_that_stops_reading_holds_up_nobody(pair: list[Manager]) -> None:
             assert rank.capture(step), rank.client.denied
         assert rank.restored(1) == {0: state(0, 1, 30_000_000)}, "it was still being sent"
         channel.close()
-        until(lambda: rank.capture(rank.client._newest.step + 1) and v(1) not in held(manager))
+        until(
+            lambda: rank.capture(rank.client._newest_begun.step + 1) and v(1) not in held(manager)
+        )
 
 
 def held(manager: Manager) -> set[VersionId]:
