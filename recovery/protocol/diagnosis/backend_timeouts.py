@@ -1,7 +1,8 @@
 """Names the ranks that never entered a collective in which the backend's own timeout has passed.
 
-ftrain lets ranks wait for one that works, but NCCL and gloo end a waiting rank after their timeout.
-That rank no longer shows its wait when its error arrives, so the longest recent wait is remembered.
+ftrain lets ranks wait for a rank that works, but NCCL and gloo end a waiting rank after the process
+group's timeout.  When that rank's error arrives, its telemetry no longer shows the wait.  So each
+rank's longest recent wait is remembered, together with the ranks that it waited for.
 """
 
 from __future__ import annotations
@@ -21,66 +22,84 @@ from ftrain.recovery.protocol.diagnosis.findings import (
 )
 from ftrain.recovery.protocol.diagnosis.wait_graph import WaitGraph
 
-_REMEMBERED_S = 120.0  # after a timeout, NCCL's watchdog takes up to a minute to end the rank
+# For how long a wait is remembered.  After a timeout, NCCL's watchdog takes up to a minute to end
+# the rank.
+_REMEMBERED_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
 class _SeenWait:
-    seen_s: float
-    waited_s: float
+    """One rank's wait, as it was last seen."""
+
+    seen_s: float  # when it was seen
+    waited_s: float  # how long it had lasted by then
     step: int
-    absent: frozenset[int]
-    operation: str = ""  # empty: the collective was not recorded
+    absent: frozenset[int]  # the ranks that it was for
+    operation: str = ""  # for the message; empty if the collective was not recorded
 
 
 class BackendTimeoutRules:
-    """Follows one generation of ranks."""
+    """Remembers the waits of one generation of ranks, to explain a later timeout."""
 
     def __init__(self, world_size: int, node_of: Mapping[int, int]) -> None:
-        self._world_size, self._node_of = world_size, node_of
-        self._recorded: dict[int, _SeenWait] = {}  # by waiting rank
-        self._unrecorded: dict[int, _SeenWait] = {}  # likewise, also without a Session
+        self._world_size = world_size
+        self._node_of = node_of
+        # Both are by waiting rank.  Recorded waits come from the wait-for graph, and unrecorded
+        # ones from the quiet ranks, also in a script without a Session.
+        self._recorded: dict[int, _SeenWait] = {}
+        self._unrecorded: dict[int, _SeenWait] = {}
 
     def observe(self, now_s: float, graph: WaitGraph, quiet: Collection[QuietRank]) -> None:
-        """Take one moment of the job."""
+        """Remember the current waits.  ``rules.py`` calls this whenever it looks for a hang."""
+        # The causes of a wait are the ranks that have not entered it, and wait for nobody.
         causes = [
-            frozenset(r for r in graph.missing(wait) if not graph.waits_of(r))
+            frozenset(rank for rank in graph.missing(wait) if not graph.waits_of(rank))
             for wait in graph.waits
         ]
-        everyone = frozenset[int]().union(*causes)
+        all_causes = frozenset[int]().union(*causes)
         for wait, absent in zip(graph.waits, causes, strict=True):
             operation = wait.name
-            if not absent and wait.absent:  # those wait in another collective
-                absent, operation = everyone, f"a collective that holds up {wait.name}"
+            # If the absent ranks wait in another collective, blame the causes of the other waits.
+            if not absent and wait.absent:
+                absent = all_causes
+                operation = f"a collective that holds up {wait.name}"
             for rank, pending in wait.pending.items():
                 state = graph.stalled[rank]
                 if pending.awaited:
                     seen = _SeenWait(now_s, state.stalled_s, state.step, absent, operation)
                     _remember(self._recorded, rank, seen)
-        # A host that has enqueued a collective on a GPU blocks at some later call.
-        most = max((state.collectives for state in quiet), default=0)
+
+        # A host that has enqueued a collective on a GPU blocks at some later call.  So a blocked
+        # host also counts as waiting, unless another rank has enqueued more collectives.
+        most_collectives = max((state.collectives for state in quiet), default=0)
         waiting = [
             state
             for state in quiet
             if not state.exited
-            and (state.waiting_s or (state.blocked_s and state.collectives == most))
+            and (state.waiting_s or (state.blocked_s and state.collectives == most_collectives))
         ]
         if waiting:
             absent = frozenset(range(self._world_size)) - {state.rank for state in waiting}
-            for one in waiting:
-                seen = _SeenWait(now_s, one.waiting_s or one.blocked_s, one.step, absent)
-                _remember(self._unrecorded, one.rank, seen)
+            for waiter in waiting:
+                seen = _SeenWait(now_s, waiter.waiting_s or waiter.blocked_s, waiter.step, absent)
+                _remember(self._unrecorded, waiter.rank, seen)
 
     def explain(self, now_s: float, timeout: RankFailure) -> Diagnosis | None:
-        """The verdict for a rank's timeout; None if no rank is known to have been absent."""
-        waits = (known.get(timeout.rank) for known in (self._recorded, self._unrecorded))
-        recent = [one for one in waits if one and now_s - one.seen_s <= _REMEMBERED_S]
+        """Return the verdict for a rank that has failed with the backend's ``timeout``.
+
+        Returns None if no rank is known to have been absent.  The timed-out rank's own failure then
+        restarts the job.
+        """
+        waits = (by_rank.get(timeout.rank) for by_rank in (self._recorded, self._unrecorded))
+        recent = [seen for seen in waits if seen and now_s - seen.seen_s <= _REMEMBERED_S]
         if not recent:
             return None
-        # Both may describe the same wait, and then the record is exact about the group.
+        # Prefer the recorded wait, which knows the group's ranks, unless it is so much shorter that
+        # it must be another wait.
         wait = recent[0] if 2 * recent[0].waited_s >= recent[-1].waited_s else recent[-1]
         if not wait.absent:
             return None
+
         suspects = tuple(sorted(wait.absent))
         what = f"never entered {wait.operation}" if wait.operation else "never reached a collective"
         text = (
@@ -105,11 +124,12 @@ class BackendTimeoutRules:
         )
 
 
-def _remember(known: dict[int, _SeenWait], rank: int, seen: _SeenWait) -> None:
-    before = known.get(rank)
+def _remember(waits: dict[int, _SeenWait], rank: int, seen: _SeenWait) -> None:
+    """Store ``seen`` as the rank's wait, unless a longer one is still remembered."""
+    previous = waits.get(rank)
     if (
-        not before
-        or seen.waited_s >= before.waited_s
-        or seen.seen_s - before.seen_s > _REMEMBERED_S
+        not previous
+        or seen.waited_s >= previous.waited_s
+        or seen.seen_s - previous.seen_s > _REMEMBERED_S
     ):
-        known[rank] = seen
+        waits[rank] = seen

@@ -1,4 +1,7 @@
-"""What the diagnosis rules conclude."""
+"""The types in which the diagnosis rules state their conclusions, and helpers to fill them.
+
+``docs/reference/diagnosis.md`` lists what each syndrome means, and the keys of its evidence.
+"""
 
 from __future__ import annotations
 
@@ -8,21 +11,21 @@ from enum import StrEnum
 
 from ftrain.comms.protocol.messages import FailureKind, RankFailure
 
-STACKS_MAX = 3  # of suspects
-_NAMES_MAX = 8
+STACKS_MAX = 3  # the most suspects whose stacks a verdict asks for
+_NAMES_MAX = 8  # the most ranks that a message lists
 
 
 class Syndrome(StrEnum):
-    """C4's four syndromes, and four findings that are no hung or slow hardware."""
+    """The kind of a verdict.  The first four are C4's, and the others are our additions."""
 
-    COMMUNICATION_HANG = "communication_hang"
-    NONCOMMUNICATION_HANG = "noncommunication_hang"
-    COMMUNICATION_SLOW = "communication_slow"
-    NONCOMMUNICATION_SLOW = "noncommunication_slow"
-    MISMATCH = "mismatched_collectives"
-    CORRUPTION = "silent_corruption"
-    UNEQUAL_RANDOM = "unequal_random_numbers"
-    UNEVEN_LOAD = "uneven_load"
+    COMMUNICATION_HANG = "communication_hang"  # all ranks have entered a collective that is stuck
+    NONCOMMUNICATION_HANG = "noncommunication_hang"  # a rank, its GPU or its data loader is stuck
+    COMMUNICATION_SLOW = "communication_slow"  # transfers are slow, or a link flaps
+    NONCOMMUNICATION_SLOW = "noncommunication_slow"  # a rank loads or computes slowly
+    MISMATCH = "mismatched_collectives"  # ranks make different calls, skip one, or deadlock
+    CORRUPTION = "silent_corruption"  # replicas differ
+    UNEQUAL_RANDOM = "unequal_random_numbers"  # they differ because of their random numbers
+    UNEVEN_LOAD = "uneven_load"  # a rank is slow because all-to-alls bring it more work
 
 
 class Location(StrEnum):
@@ -38,28 +41,28 @@ class Location(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Diagnosis:
-    """One verdict."""
+    """One verdict.  The coordinator logs it, and restarts the ranks if it has ``failures``."""
 
     syndrome: Syndrome
-    text: str
+    text: str  # the message for the user
     location: Location = Location.RANK
-    ranks: tuple[int, ...] = ()
-    nodes: tuple[int, ...] = ()
-    links: tuple[tuple[int, int], ...] = ()  # sending node, receiving node
-    step: int = 0  # since which it holds
-    evidence: dict[str, object] = field(default_factory=dict)
-    failures: tuple[RankFailure, ...] = ()  # not empty: the ranks have to be restarted
-    stacks_of: tuple[int, ...] = ()  # ranks whose stacks explain it, a healthy one first
-    notify: bool = True  # False: it is only printed and logged
+    ranks: tuple[int, ...] = ()  # the suspects
+    nodes: tuple[int, ...] = ()  # the suspects' nodes
+    links: tuple[tuple[int, int], ...] = ()  # each is a sending and a receiving node
+    step: int = 0  # the first affected step
+    evidence: dict[str, object] = field(default_factory=dict)  # figures for the event log
+    failures: tuple[RankFailure, ...] = ()  # for the agents to report, which restarts the ranks
+    stacks_of: tuple[int, ...] = ()  # the ranks whose stacks to collect, a healthy one first
+    notify: bool = True  # False: the verdict is printed and logged, but no notification is sent
 
 
 @dataclass(frozen=True, slots=True)
 class TimeLost:
-    """What the cause of a slow verdict has cost since it was last reported."""
+    """The time that a slow rank or link has cost since the previous such report."""
 
     diagnosis: Diagnosis
     lost_s: float
-    ended: bool
+    ended: bool  # the slowdown is over, so this is its last report
 
 
 def name_ranks(ranks: Collection[int], node_of: Mapping[int, int]) -> str:
@@ -75,13 +78,15 @@ def name_ranks(ranks: Collection[int], node_of: Mapping[int, int]) -> str:
 def failures_of(
     kind: FailureKind, ranks: Collection[int], text: str, node_of: Mapping[int, int]
 ) -> tuple[RankFailure, ...]:
-    """Failures on up to two nodes: one restarts all ranks, and two blame no single node."""
-    first = {node_of[rank]: rank for rank in sorted(ranks, reverse=True)}
-    return tuple(
-        RankFailure(rank, kind, text, 0, job_wide=True) for rank in sorted(first.values())[:2]
-    )
+    """Return a failure for the lowest of ``ranks`` on each of at most two nodes.
+
+    One failure is enough to restart all ranks.  The second shows that no single node is to blame.
+    """
+    lowest_by_node = {node_of[rank]: rank for rank in sorted(ranks, reverse=True)}
+    failed_ranks = sorted(lowest_by_node.values())[:2]
+    return tuple(RankFailure(rank, kind, text, 0, job_wide=True) for rank in failed_ranks)
 
 
 def nodes_of(ranks: Collection[int], node_of: Mapping[int, int]) -> tuple[int, ...]:
-    """The nodes that hold ``ranks``."""
+    """Return the nodes that hold ``ranks``, leaving out ranks whose node is not known."""
     return tuple(sorted({node_of[rank] for rank in ranks if rank in node_of}))

@@ -1,9 +1,13 @@
-"""Explains a job whose ranks have stalled, from the wait-for graph.
+"""Explains a job whose ranks have stalled, from the wait-for graph of ``wait_graph.py``.
 
 The evidence is what the backends have completed, so it holds whether a waiting host sleeps or
 spins.  A rank that others wait for while it works, as in an evaluation or a save, is no hang.
-A GPU that has work and makes no progress, outside any collective, is stuck once no other rank can
-release it: libraries such as DeepEP wait for their peers inside their own kernels.
+A GPU that has work and makes no progress, outside any collective, counts as stuck only once no
+other rank can release it, because libraries such as DeepEP wait for peers inside their own kernels.
+
+A rank's *host* is its CPU side, which may be far ahead of its GPU.  A *root* is a rank that others
+wait for, and that itself waits for nobody.  A collective is *in transit* once all of its ranks have
+entered it.  "Allowances" in ``docs/design/diagnosis.md`` tabulates the timeouts that are used here.
 """
 
 from __future__ import annotations
@@ -37,31 +41,41 @@ from ftrain.recovery.protocol.timeouts import (
 )
 
 _LOOP_PHASES = (Phase.STEP, Phase.OPTIMIZER, Phase.BOUNDARY)
-_LEFT_PHASES = (Phase.HOLDING, Phase.SAVING, Phase.STOPPED, Phase.FINISHED)  # launch no kernels
-_CONNECT_TIMEOUTS = 5  # times user_stall_s for a host that is busy connecting, as for a compile
-_WATCHDOG_LEAD_S = 1.0  # where a node's watchdog has the same timeout, it reports first
-_SLOWEST_BYTES_PER_S = 10e6  # assumed until a group has shown more
-_SLOW_LINK_MARGIN = 8.0  # an all-reduce sends its bytes twice, and snapshots share the link
+# A rank in these phases launches no more kernels, so it can't release another rank's GPU.
+_AFTER_LOOP_PHASES = (Phase.HOLDING, Phase.SAVING, Phase.STOPPED, Phase.FINISHED)
+_CONNECT_TIMEOUTS = 5  # a host that is busy connecting gets this many times user_stall_s
+_WATCHDOG_LEAD_S = 1.0  # lets a node's watchdog report first, where it has the same timeout
+_SLOWEST_BYTES_PER_S = 10e6  # the throughput that is assumed until a group has shown more
+# Multiplies a transfer's expected time.  An all-reduce sends its bytes twice, and snapshots share
+# the link.
+_SLOW_LINK_MARGIN = 8.0
 _STALL_STEPS = 2  # median steps without progress, after which a collective is reported as stalled
-_OPEN_OPERATIONS = "open operations"  # the kind of wait that looks like a deadlock
+# In `EndedWaits`, the kind of a cycle with asynchronous operations, which only looks like a
+# deadlock.
+_OPEN_OPERATIONS = "open operations"
 
 
 @dataclass(slots=True)
 class HangRules:
-    """Judges one moment of one generation of ranks."""
+    """Judges one moment of one generation of ranks.
+
+    ``rules.py`` creates a new instance in the coordinator for each look at the job, and calls
+    :meth:`follow_waits` and then :meth:`judge` or :meth:`explain`.  Only ``ended_waits`` is
+    changed.
+    """
 
     config: DetectionConfig
     graph: WaitGraph
     node_of: Mapping[int, int]
-    timeout_s: float
-    link_fault: LinkFault | None = None  # by a probe during this stall
-    probed: bool = True  # False: a probe's result is worth waiting for
-    hangs: EarlierHangs = field(default_factory=EarlierHangs)
+    timeout_s: float  # the hang timeout; 0: a watchdog's timeout has passed, so no rule waits
+    link_fault: LinkFault | None = None  # what a probe has found during this stall
+    probed: bool = True  # False: the links have not been measured yet, which is worth waiting for
+    hangs: EarlierHangs = field(default_factory=EarlierHangs)  # that ended earlier generations
     earlier_step_s: float = 0.0  # the median step before the restart; 0: unknown
-    step: int = 0  # the job's, for suspects that have not stalled
-    world_size: int = 0  # `node_of` lacks the ranks of nodes that have never reported
+    step: int = 0  # the job's step, for a verdict whose suspects have not stalled
+    world_size: int = 0  # needed because `node_of` lacks the nodes that have never reported
     ended_waits: EndedWaits = field(default_factory=EndedWaits)
-    step_s: float = 0.0  # median
+    step_s: float = 0.0  # the median step; 0: unknown
     probes_longer: bool = False  # a busy host has spoiled a probe, which is repeated with more time
     _retries: Retries = field(init=False)
 
@@ -69,13 +83,18 @@ class HangRules:
         self._retries = Retries(self.graph, self.node_of)
 
     def judge(self) -> Diagnosis | None:
-        """The hang that the evidence proves, if any."""
+        """Return the verdict of the first rule that applies, or None.
+
+        A verdict restarts the ranks if it has ``failures``, and is otherwise only a warning.
+        """
+        # A frozen rank is stopped or holds the GIL.  That explains every wait, and its node's
+        # watchdog reports it.
         if any(state.frozen for state in self.graph.stalled.values()):
-            return None  # its node's watchdog reports it, and it explains every wait
+            return None
         return (
             self._mismatch(self.graph.waits)
             or self._stuck_gpu()
-            or self._in_transit()
+            or self._communication_hang()
             or self._deadlock()
             or self._missing_rank()
             or self._stalled_gpus()
@@ -83,219 +102,278 @@ class HangRules:
 
     @property
     def early_timeout_s(self) -> float:
-        """The time within which a cut link has to be found."""
+        """The time within which a probe has to find a cut link."""
         return self.timeout_s
 
     def explain(self, findings: Sequence[RankFailure]) -> Diagnosis:
-        """The verdict for what a node's own watchdog has found, which restarts the ranks."""
+        """Return the verdict for the failures that a node's own watchdog has found.
+
+        The ranks restart in any case.  The watchdog sees only its node, so this may name other
+        suspects than it did.
+        """
         first = findings[0]
-        same = [failure for failure in findings if failure.kind == first.kind]
-        ranks = [failure.rank for failure in same]
-        syndrome, location = Syndrome.NONCOMMUNICATION_HANG, Location.RANK
+        ranks = [failure.rank for failure in findings if failure.kind == first.kind]
+        syndrome = Syndrome.NONCOMMUNICATION_HANG
+        location = Location.RANK
         if first.kind == FailureKind.DESYNC:
             syndrome = Syndrome.MISMATCH
+
+        # If the watchdog's suspects all wait in collectives, the cause is elsewhere.  Look for it
+        # in the graph, without waiting for a timeout or a probe.
         if first.kind == FailureKind.STALL and all(map(self.graph.waits_of, ranks)):
-            if (found := replace(self, timeout_s=0.0, probed=True).judge()) and found.failures:
-                return found
-            syndrome, location = Syndrome.COMMUNICATION_HANG, Location.UNKNOWN
+            diagnosis = replace(self, timeout_s=0.0, probed=True).judge()
+            if diagnosis and diagnosis.failures:
+                return diagnosis
+            syndrome = Syndrome.COMMUNICATION_HANG
+            location = Location.UNKNOWN
+
         verb = "is out of step" if syndrome is Syndrome.MISMATCH else "hangs"
         if len(ranks) > 1:
             verb = "are out of step" if syndrome is Syndrome.MISMATCH else "hang"
         text = f"{self._name(ranks)} {verb}: {first.cause}"
-        found = self._diagnosis(syndrome, ranks, text, {"watchdog": first.kind})
+        diagnosis = self._verdict(syndrome, ranks, text, {"watchdog": first.kind})
         if syndrome is Syndrome.MISMATCH and first.step >= 0:
-            # The other nodes' counts may not be here yet.  Stacks are of later steps.
+            # The other nodes' counts may not have arrived, so the exact step is unknown.  The
+            # ranks have run on since, so their stacks would show nothing.
             text = (
                 f"{self._name(ranks)} called another number of collectives than the other ranks in "
                 f"step {first.step} or earlier ({first.cause})"
             )
             failures = failures_of(FailureKind.DESYNC, ranks, text, self.node_of)
-            return replace(found, text=text, step=first.step, failures=failures, stacks_of=())
-        return replace(found, location=location, failures=tuple(findings))
+            return replace(diagnosis, text=text, step=first.step, failures=failures, stacks_of=())
+        return replace(diagnosis, location=location, failures=tuple(findings))
 
     def retried(self) -> Diagnosis | None:
-        """The report on a stalled collective whose restart waits for NCCL's retries."""
+        """Return a warning about a stalled collective that NCCL may be retrying, or None.
+
+        The restart waits for the retries, but the user hears of the stall within seconds.
+        """
         if not self._retries.waits:
             return None
         in_transit = {id(wait) for wait in self.graph.stuck_in_transit()}
         deadlocked = self.graph.deadlocked()
         stall_s = max(self.config.hang_s, _STALL_STEPS * self.step_s)
-        impatient = replace(self, timeout_s=min(stall_s, self.timeout_s))
+        early_rules = replace(self, timeout_s=min(stall_s, self.timeout_s))
         for wait in self._retries.waits:
             if id(wait) not in in_transit and deadlocked.isdisjoint(wait.pending):
                 continue
             states = [self.graph.stalled[rank] for rank in wait.members]
             waited_s = self._in_transit_s(wait)
-            if waited_s <= impatient._transit_timeout(wait, states).seconds:
+            if waited_s <= early_rules._base_transit_timeout(wait, states).seconds:
                 continue
             if any(state.frozen for state in states):
                 continue
             if wait.presumed and self._another_may_proceed(wait.members):
                 continue
-            timeout = self._transit_limit(wait, states)
+            timeout = self._transit_timeout(wait, states)
             text = (
                 f"{wait.name} has not completed for {waited_s:.1f} s, although "
                 f"{self._name(wait.members)} have all entered it. "
                 f"{retry_text(self._retries.of_ranks(wait.members))}, so ftrain waits until "
                 f"{timeout.seconds:.0f} s before it restarts the ranks ({timeout.setting})"
             )
-            found = self._restart(Syndrome.COMMUNICATION_HANG, wait.pending, text, wait)
-            return replace(found, location=Location.UNKNOWN, failures=(), stacks_of=())
+            diagnosis = self._restart_verdict(Syndrome.COMMUNICATION_HANG, wait.pending, text, wait)
+            return replace(diagnosis, location=Location.UNKNOWN, failures=(), stacks_of=())
         return None
 
     def follow_waits(self) -> None:
-        """Measure the waits that the rules time, to learn which of them end."""
+        """Tell ``ended_waits`` how long the current waits have lasted.
+
+        If such a wait ends by itself, later waits of its kind get a longer timeout.  Waits of a
+        process that is warming up don't count, because they may be for a compile or a connection.
+        """
         if any(state.frozen for state in self.graph.stalled.values()):
             return
         for kind, seconds, state in self._timed_waits():
-            # Fast-forwarding repeats the data's waits in the first step, so those count.
+            # Waits for data do count in a first step, because fast-forwarding repeats them there.
             first_step = state.first_step and kind != LOADING
             warming_up = may_be_warming_up(self.hangs, state.step, first_step)
             if state.phase in _LOOP_PHASES and not warming_up:
                 self.ended_waits.waiting(kind, seconds, state.rank, state.steps_done)
 
     def _timed_waits(self) -> Iterator[tuple[str, float, StalledRank]]:
+        """Yield each wait that a rule is timing: its kind, its length, and a rank that is in it."""
         stalled = self.graph.stalled
         for state in stalled.values():
             if state.loading and not (state.gpu_stalled_s or self.graph.waits_of(state.rank)):
                 yield LOADING, min(state.idle_s, state.stalled_s), state
+
         for rank, wait in self.graph.roots().items():
             state = stalled[rank]
             if state.gpu_stalled_s and not self.graph.may_wait_unseen(rank):
                 yield self._gpu_kind(rank, wait), min(state.gpu_stalled_s, state.stalled_s), state
+
+        # A collective's kind is its name, such as "all_reduce".
         for wait in self.graph.stuck_in_transit():
             waited_s = self._in_transit_s(wait)
-            if not self._is_explained(wait, waited_s):
+            if not self._has_own_allowance(wait, waited_s):
                 yield wait.operation.operation, waited_s, stalled[min(wait.pending)]
+
         ranks, waits = self._cycles()
         if waits and not all_awaited(waits):
-            yield _OPEN_OPERATIONS, min(map(self._waited_s, waits)), stalled[min(ranks)]
+            yield _OPEN_OPERATIONS, min(map(self._waited_in_loop_s, waits)), stalled[min(ranks)]
 
-    def _is_explained(self, wait: Wait, waited_s: float) -> bool:
-        """Whether the wait has an allowance of its own, so that it says nothing about others."""
+    def _has_own_allowance(self, wait: Wait, waited_s: float) -> bool:
+        """Whether a known cause explains a wait in transit, so that it must extend no timeout."""
         retry_s = self._retries.of_ranks(wait.members)
-        if self.link_fault is not None or (retry_s and waited_s <= retry_s + self.config.hang_s):
+        may_be_retrying = retry_s and waited_s <= retry_s + self.config.hang_s
+        if self.link_fault is not None or may_be_retrying:
             return True
         if wait.presumed and self._another_may_proceed(wait.members):
             return True
-        # In a step that has hung, and is the first after the restart, every operation is new.
+        # A wait in a process's first step counts only if that step has hung before.  Every
+        # operation is new in such a step, so being new explains nothing there.
         first_step = self.graph.stalled[min(wait.pending)].first_step
-        connects = any(one.may_connect for one in wait.pending.values()) and not first_step
-        return connects or wait.sequence == 1 or WAIT_MARGIN * waited_s <= self._transfer_s(wait)
+        may_connect = any(call.may_connect for call in wait.pending.values()) and not first_step
+        if may_connect or wait.sequence == 1:
+            return True
+        return WAIT_MARGIN * waited_s <= self._transfer_timeout_s(wait)
 
-    def _allowed(self, kind: str, timeout: Timeout) -> Timeout:
+    def _with_ended_waits(self, kind: str, timeout: Timeout) -> Timeout:
+        """Lengthen ``timeout`` if a long wait of this kind has ended by itself before."""
         if not self.timeout_s:  # a watchdog's timeout has passed already
             return timeout
         return self.ended_waits.allow(self.config, kind, timeout)
 
     def _with_retries(self, timeout: Timeout, ranks: Collection[int]) -> Timeout:
+        """Lengthen ``timeout`` to NCCL's retry time, if one of the ranks may wait for a retry."""
         if not self.timeout_s:
             return timeout
         return timeout.with_retries(self.config, self._retries.of_ranks(ranks))
 
-    def _timeout(self, key: str) -> Timeout:
+    def _timeout_of(self, key: str) -> Timeout:
+        """Return the timeout that the setting ``detection.KEY`` gives."""
         return Timeout.of(self.config, key)
 
     @property
-    def _hang(self) -> Timeout:
+    def _hang_timeout(self) -> Timeout:
+        """The share of the hang timeout for which evidence has to hold."""
         return Timeout.of_hang(self.config, self.timeout_s)
 
     def _extended(self, timeout: Timeout, ranks: Iterable[int]) -> Timeout:
+        """Lengthen ``timeout`` if earlier generations have hung at these ranks' step."""
         if not self.timeout_s:  # a watchdog's timeout has passed already
             return timeout
         step = min(self.graph.stalled[rank].step for rank in ranks)
         return timeout.extended(self.config, self.hangs, step)
 
-    def _waited_s(self, wait: Wait) -> float:
-        """How long all of the operation's ranks have waited for it inside their steps."""
+    def _waited_in_loop_s(self, wait: Wait) -> float:
+        """Return ``_stalled_s``, or -1 if a waiting rank is outside its training loop.
+
+        -1 exceeds no timeout, so a rule that uses this judges only the steps.
+        """
         if any(self.graph.stalled[rank].phase not in _LOOP_PHASES for rank in wait.pending):
             return -1.0
         return self._stalled_s(wait)
 
     def _stalled_s(self, wait: Wait) -> float:
+        """Return for how long all ranks that wait in the operation have been stalled."""
         return min(self.graph.stalled[rank].stalled_s for rank in wait.pending)
 
     def _mismatch(self, waits: Iterable[Wait]) -> Diagnosis | None:
-        """Find unequal calls in any phase.  Outside the steps, async ones may just be abandoned."""
+        """Find ranks that have made different calls under one sequence number.
+
+        This applies in any phase if a rank waits for its call.  Outside the steps, asynchronous
+        calls that no rank waits for may simply have been abandoned.
+        """
         for wait in waits:
-            if not (odd := wait.odd_ranks()):
+            odd_ranks = wait.odd_ranks()
+            if not odd_ranks:
                 continue
-            awaited = any(one.awaited for one in wait.pending.values())
-            waited_s = self._stalled_s(wait) if awaited else self._waited_s(wait)
+            is_awaited = any(call.awaited for call in wait.pending.values())
+            waited_s = self._stalled_s(wait) if is_awaited else self._waited_in_loop_s(wait)
             if waited_s > HANG_SHARE * self.timeout_s:
-                others = sorted(wait.pending.keys() - set(odd)) or odd
-                other = next(r for r in others if _call(wait, r) != _call(wait, odd[0]))
+                odd_call = _describe_call(wait, odd_ranks[0])
+                others = sorted(wait.pending.keys() - set(odd_ranks)) or odd_ranks
+                other = next(rank for rank in others if _describe_call(wait, rank) != odd_call)
                 text = (
-                    f"{self._name(odd[:1])} called {_call(wait, odd[0])} where rank {other} called "
-                    f"{_call(wait, other)}, as collective {wait.sequence} of the group of "
+                    f"{self._name(odd_ranks[:1])} called {odd_call} where rank {other} called "
+                    f"{_describe_call(wait, other)}, as collective {wait.sequence} of the group of "
                     f"{self._name(wait.members)}"
                 )
-                return self._restart(Syndrome.MISMATCH, odd, text, wait)
+                return self._restart_verdict(Syndrome.MISMATCH, odd_ranks, text, wait)
         return None
 
     def _stuck_gpu(self) -> Diagnosis | None:
+        """Find roots whose GPUs make no progress, and that no other rank can release."""
         roots = self.graph.roots()
         stuck = [rank for rank, wait in sorted(roots.items()) if self._is_stuck(rank, wait)]
         if not stuck or self._another_may_proceed(stuck):
             return None
-        wait, stalled_s = roots[stuck[0]], self.graph.stalled[stuck[0]].gpu_stalled_s
+
+        wait = roots[stuck[0]]
+        stalled_s = self.graph.stalled[stuck[0]].gpu_stalled_s
         gpus, verb = ("GPU", "is") if len(stuck) == 1 else ("GPUs", "are")
         text = (
             f"the {gpus} of {self._name(stuck)} {verb} stuck: no progress for {stalled_s:.1f} s "
             f"before {wait.name}, which blocks {self._name(wait.pending)} "
             f"({self._gpu_timeout(stuck[0], wait).setting})"
         )
-        found = self._restart(Syndrome.NONCOMMUNICATION_HANG, stuck, text, wait)
-        return replace(found, evidence=found.evidence | {"section": "gpu"})
+        diagnosis = self._restart_verdict(Syndrome.NONCOMMUNICATION_HANG, stuck, text, wait)
+        return replace(diagnosis, evidence=diagnosis.evidence | {"section": "gpu"})
 
     def _another_may_proceed(self, suspects: Collection[int]) -> bool:
-        """Whether the suspects may be waiting, in a way that is not recorded, for another rank."""
+        """Whether a rank other than the suspects may still get on, and so release them.
+
+        The suspects may be waiting for that rank in a way that is not recorded.
+        """
         others = {*range(self.world_size), *self.node_of}.difference(suspects)
         return any(map(self._may_proceed, others))
 
     def _may_proceed(self, rank: int) -> bool:
-        """Whether it works, or is held up by neither a collective nor its GPU."""
+        """Whether ``rank`` works, or is held up by neither a collective nor its GPU."""
         state = self.graph.stalled.get(rank)
         if state is None or state.works:
             return True
-        if state.exited or state.phase in _LEFT_PHASES:
+        if state.exited or state.phase in _AFTER_LOOP_PHASES:
             return False
-        if waits := [wait for wait in self.graph.waits_of(rank) if wait.pending[rank].awaited]:
+        waits = [wait for wait in self.graph.waits_of(rank) if wait.pending[rank].awaited]
+        if waits:
+            # The backend may just be connecting for a new kind of operation.
             return any(not wait.absent and wait.pending[rank].first_use for wait in waits)
-        return state.phase not in _LOOP_PHASES or state.gpu_stalled_s <= self._hang.seconds
+        return state.phase not in _LOOP_PHASES or state.gpu_stalled_s <= self._hang_timeout.seconds
 
     def _is_stuck(self, rank: int, wait: Wait) -> bool:
+        """Whether the GPU of ``rank``, a root that is absent from ``wait``, is past its timeout."""
         state = self.graph.stalled[rank]
         if state.exited or state.gpu_opaque or state.phase not in _LOOP_PHASES:
             return False
         if min(state.gpu_stalled_s, state.stalled_s) <= self._gpu_timeout(rank, wait).seconds:
             return False
-        return self._waited_s(wait) > HANG_SHARE * self.timeout_s and not (
-            self.graph.may_wait_unseen(rank)
-        )
+        has_blocked_others = self._waited_in_loop_s(wait) > HANG_SHARE * self.timeout_s
+        return has_blocked_others and not self.graph.may_wait_unseen(rank)
 
     def _gpu_timeout(self, rank: int, wait: Wait) -> Timeout:
-        timeout, warn = self._extended(self._hang, [rank]), self._timeout("user_warn_s")
+        """Return for how long the GPU of ``rank`` may stand still before it enters ``wait``."""
+        timeout = self._extended(self._hang_timeout, [rank])
+        warn_timeout = self._timeout_of("user_warn_s")
         if self.graph.stalled[rank].first_step:
-            # Only the ranks before a restart can tell how long a step takes.
+            # This process has not shown how long a step takes, but an earlier generation may have.
             earlier = Timeout(self.config.hang_steps * self.earlier_step_s, "detection.hang_steps")
-            first = earlier if earlier.seconds else self._timeout("user_stall_s")
-            timeout = max(timeout, first, warn)
+            first_step_timeout = earlier if earlier.seconds else self._timeout_of("user_stall_s")
+            timeout = max(timeout, first_step_timeout, warn_timeout)
         elif not self._has_enqueued(rank, wait):
-            timeout = max(timeout, warn)  # the host may be evaluating
-        return self._allowed(self._gpu_kind(rank, wait), timeout)
+            timeout = max(timeout, warn_timeout)  # the host may be evaluating
+        return self._with_ended_waits(self._gpu_kind(rank, wait), timeout)
 
     def _gpu_kind(self, rank: int, wait: Wait) -> str:
-        """An evaluation on one rank must not delay the verdict on a GPU that sticks in a step."""
+        """Return the kind under which ``ended_waits`` keeps a wait for this rank's GPU.
+
+        There are two, so that a long evaluation on one rank does not delay the verdict on a GPU
+        that sticks in a step.
+        """
         return "GPU" if self._has_enqueued(rank, wait) else "GPU and host"
 
     def _has_enqueued(self, rank: int, wait: Wait) -> bool:
-        """Whether the rank's host has enqueued an operation of the group beyond its GPU."""
+        """Whether the rank's host is ahead of its GPU by an operation in the group of ``wait``."""
         progress = self.graph.progress(rank, wait.group)
         return progress is not None and progress.ahead > 0
 
     def _stalled_gpus(self) -> Diagnosis | None:
-        """The last resort, where no recorded collective shows who waits for whom."""
+        """Find a job whose GPUs all stand still, and suspect those that wait in no collective.
+
+        This is the last resort, for when no recorded collective shows who waits for whom.
+        """
         states = [
             state
             for state in self.graph.stalled.values()
@@ -303,35 +381,43 @@ class HangRules:
         ]
         if not states or len(states) < len(self.node_of):
             return None
-        limit = max(self._timeout("user_stall_s"), replace(self._hang, seconds=self.timeout_s))
+
+        full_hang_timeout = replace(self._hang_timeout, seconds=self.timeout_s)
+        limit = max(self._timeout_of("user_stall_s"), full_hang_timeout)
         limit = self._extended(limit, (state.rank for state in states))
         if any(state.gpu_stalled_s <= limit.seconds for state in states):
             return None
-        if not (ranks := [s.rank for s in states if not self.graph.waits_of(s.rank)]):
+
+        ranks = [state.rank for state in states if not self.graph.waits_of(state.rank)]
+        if not ranks:
             return None
         text = (
             f"no GPU has made progress for {limit.seconds:g} s ({limit.setting}); "
             f"{self._name(ranks)} may be stuck"
         )
-        found = self._diagnosis(Syndrome.NONCOMMUNICATION_HANG, ranks, text, {"section": "gpu"})
+        diagnosis = self._verdict(Syndrome.NONCOMMUNICATION_HANG, ranks, text, {"section": "gpu"})
         failures = failures_of(FailureKind.STALL, ranks, text, self.node_of)
-        return replace(found, location=Location.UNKNOWN, failures=failures)
+        return replace(diagnosis, location=Location.UNKNOWN, failures=failures)
 
-    def _in_transit(self) -> Diagnosis | None:
+    def _communication_hang(self) -> Diagnosis | None:
+        """Find a collective that all of its ranks have entered, and that does not complete."""
         for wait in self.graph.stuck_in_transit():
             states = [self.graph.stalled[rank] for rank in wait.members]
             waited_s = self._in_transit_s(wait)
-            timeout = self._transit_limit(wait, states)
+            timeout = self._transit_timeout(wait, states)
             if waited_s <= timeout.seconds:
                 continue
+            # A GPU may in truth be held up just before the collective, by a rank that still works.
             if wait.presumed and self._another_may_proceed(wait.members):
                 continue
+            # Wait for the probe, because a restart would not help behind a cut link.
             if not self.probed and (self.probes_longer or waited_s < 2 * self.timeout_s):
                 continue
             return self._transit_verdict(wait, timeout)
         return None
 
     def _transit_verdict(self, wait: Wait, timeout: Timeout) -> Diagnosis:
+        """Return the verdict on a collective in transit, naming the cut link if there is one."""
         waited_s = self._in_transit_s(wait)
         what = f"{wait.name} has not completed for {waited_s:.1f} s ({timeout.setting})"
         fault = self.link_fault
@@ -339,148 +425,192 @@ class HangRules:
             text = f"{what}, although {self._name(wait.members)} have all entered it"
             if wait.presumed:
                 text += ", unless a GPU is stuck just before it"
-            found = self._restart(Syndrome.COMMUNICATION_HANG, wait.pending, text, wait)
-            return replace(found, location=Location.UNKNOWN)
+            diagnosis = self._restart_verdict(Syndrome.COMMUNICATION_HANG, wait.pending, text, wait)
+            return replace(diagnosis, location=Location.UNKNOWN)
+
         text = f"{fault.name} is cut: {what}"
         nodes = set(fault.nodes)
         ranks = [rank for rank, node in self.node_of.items() if node in nodes]
-        found = self._restart(Syndrome.COMMUNICATION_HANG, ranks, text, wait)
-        return replace(found, location=fault.location, links=fault.links, nodes=fault.nodes)
+        diagnosis = self._restart_verdict(Syndrome.COMMUNICATION_HANG, ranks, text, wait)
+        return replace(diagnosis, location=fault.location, links=fault.links, nodes=fault.nodes)
 
     def _in_transit_s(self, wait: Wait) -> float:
+        """Return for how long all members have been stalled; -1 as for ``_waited_in_loop_s``."""
         stalled_s = min(self.graph.stalled[rank].stalled_s for rank in wait.members)
-        return min(self._waited_s(wait), stalled_s)
-
-    def _transit_limit(self, wait: Wait, states: Sequence[StalledRank]) -> Timeout:
-        timeout = self._transit_timeout(wait, states)
-        if self.link_fault is None or not self.link_fault.cut:
-            timeout = self._allowed(wait.operation.operation, timeout)
-        return self._with_retries(timeout, wait.members)
+        return min(self._waited_in_loop_s(wait), stalled_s)
 
     def _transit_timeout(self, wait: Wait, states: Sequence[StalledRank]) -> Timeout:
+        """Return for how long a collective may stay in transit before the ranks restart."""
+        timeout = self._base_transit_timeout(wait, states)
+        if self.link_fault is None or not self.link_fault.cut:
+            timeout = self._with_ended_waits(wait.operation.operation, timeout)
+        return self._with_retries(timeout, wait.members)
+
+    def _base_transit_timeout(self, wait: Wait, states: Sequence[StalledRank]) -> Timeout:
+        """Return ``_transit_timeout`` without the allowances for ended waits and NCCL's retries."""
         if not self.timeout_s:
-            return self._hang
+            return self._hang_timeout
         fault = self.link_fault
-        # Also behind a cut link: restarting again and again would only use up the restart limit.
+        # A first step gets the long timeout even behind a cut link.  Restarting again and again
+        # would only use up the restart limit.
         if any(state.first_step for state in states):
-            return self._extended(self._timeout("user_stall_s"), wait.members)
+            return self._extended(self._timeout_of("user_stall_s"), wait.members)
         if fault is not None and fault.cut:
-            return self._hang
-        if any(one.may_connect for one in wait.pending.values()):
+            return self._hang_timeout
+        if any(call.may_connect for call in wait.pending.values()):
             return self._extended(self._connect_timeout(wait, states), wait.members)
-        timeout = replace(self._hang, seconds=self._transfer_s(wait))
-        if wait.operation.operation == UNNAMED:  # it may be unusually large
-            timeout = max(timeout, self._timeout("user_stall_s" if fault else "user_warn_s"))
+        timeout = replace(self._hang_timeout, seconds=self._transfer_timeout_s(wait))
+        if wait.operation.operation == UNNAMED:  # its size is unknown, and may be unusually large
+            timeout = max(timeout, self._timeout_of("user_stall_s" if fault else "user_warn_s"))
         return self._extended(timeout, wait.members)
 
     def _connect_timeout(self, wait: Wait, states: Sequence[StalledRank]) -> Timeout:
-        """Hosts connect inside the call, so one that sleeps or has gone on is not connecting."""
-        timeout = self._timeout("user_stall_s")
+        """Return the timeout of a collective for which the backend may be setting up connections.
+
+        It is longer while a host is busy connecting, as it is for a compile.  A host connects
+        inside the call, so it is not connecting if it sleeps or has enqueued later operations.
+        """
+        timeout = self._timeout_of("user_stall_s")
         if any(s.idle_s < 1 and not self._has_enqueued(s.rank, wait) for s in states):
             setting = f"{_CONNECT_TIMEOUTS} times {timeout.setting}"
             return Timeout(_CONNECT_TIMEOUTS * timeout.seconds, setting)
         return timeout
 
-    def _transfer_s(self, wait: Wait) -> float:
-        """The hang timeout, and more for a large collective."""
+    def _transfer_timeout_s(self, wait: Wait) -> float:
+        """Return the hang timeout's share, or more if the collective is large for its links."""
         fault = self.link_fault
-        groups = [g for rank in wait.members if (g := self.graph.progress(rank, wait.group))]
+        progresses = (self.graph.progress(rank, wait.group) for rank in wait.members)
+        groups = [progress for progress in progresses if progress]
         nbytes = max(wait.operation.nbytes, *(group.backlog_bytes for group in groups))
         timeout_s = HANG_SHARE * self.timeout_s
         if fault is not None:
             return timeout_s + _SLOW_LINK_MARGIN * nbytes / fault.bytes_per_s
+
+        # Use the throughput that the group has shown, where that gives less time than the assumed
+        # one.  The group moves a step's bytes within a step, so those get no extra time.
         assumed_s = timeout_s + nbytes / _SLOWEST_BYTES_PER_S
-        # The group moves a step's bytes within a step, so a step's collectives get no extra time.
-        shown = min((group.bytes_per_s for group in groups if group.bytes_per_s), default=0)
-        shown_s = _SLOW_LINK_MARGIN * nbytes / shown if shown else assumed_s
-        return max(timeout_s, min(assumed_s, shown_s))
+        bytes_per_s = min((group.bytes_per_s for group in groups if group.bytes_per_s), default=0)
+        measured_s = _SLOW_LINK_MARGIN * nbytes / bytes_per_s if bytes_per_s else assumed_s
+        return max(timeout_s, min(assumed_s, measured_s))
 
     def _cycles(self) -> tuple[set[int], list[Wait]]:
-        """The ranks that wait for each other, and the operations in which they do."""
+        """Return the ranks that wait for each other, and the operations in which they do."""
         ranks = self.graph.deadlocked()
         return ranks, [w for w in self.graph.waits if w.absent & ranks and ranks & w.pending.keys()]
 
     def _deadlock(self) -> Diagnosis | None:
+        """Find ranks that wait for each other in different operations."""
         ranks, waits = self._cycles()
-        timeout = self._hang
+        timeout = self._hang_timeout
         if self.timeout_s and not all_awaited(waits):
-            # A rank may be computing meanwhile, or compiling.
-            compiles = any(s.first_step and s.idle_s < 1 for s in self.graph.stalled.values())
-            least = self._timeout("user_stall_s" if compiles else "user_warn_s")
-            timeout = self._allowed(_OPEN_OPERATIONS, max(self._extended(timeout, ranks), least))
+            # A rank that has only begun an operation may be computing meanwhile, or compiling.
+            may_compile = any(s.first_step and s.idle_s < 1 for s in self.graph.stalled.values())
+            minimum = self._timeout_of("user_stall_s" if may_compile else "user_warn_s")
+            timeout = self._with_ended_waits(
+                _OPEN_OPERATIONS, max(self._extended(timeout, ranks), minimum)
+            )
         # A collective that NCCL retries may have completed on some ranks, which have gone on.
         timeout = self._with_retries(timeout, ranks)
-        if not waits or min(map(self._waited_s, waits)) <= timeout.seconds:
+        if not waits or min(map(self._waited_in_loop_s, waits)) <= timeout.seconds:
             return None
         if any(wait.presumed for wait in waits) and self._another_may_proceed(ranks):
             return None
         return self._cycle_verdict(ranks, waits, timeout)
 
     def _cycle_verdict(self, ranks: set[int], waits: list[Wait], timeout: Timeout) -> Diagnosis:
-        steps = "; ".join(
+        """Return the verdict on a deadlock, whose text lists up to four of its waits."""
+        edges = "; ".join(
             f"{self._name(ranks & w.pending.keys())} in {w.name} for {self._name(w.absent & ranks)}"
             for w in waits[:4]
         )
-        # Where most ranks wait in one collective, the few that wait elsewhere have left the path.
+        # If most ranks wait in one collective, the few that wait elsewhere took another branch.
         largest = max(waits, key=lambda wait: len(wait.pending))
         others = ranks - largest.pending.keys()
         suspects = others if 0 < len(others) < len(largest.pending) else ranks
-        text = f"deadlock, the ranks wait for each other: {steps} ({timeout.setting})"
-        return self._restart(Syndrome.MISMATCH, suspects, text, largest)
+        text = f"deadlock, the ranks wait for each other: {edges} ({timeout.setting})"
+        return self._restart_verdict(Syndrome.MISMATCH, suspects, text, largest)
 
     def _missing_rank(self) -> Diagnosis | None:
+        """Find a root that has exited, or whose host is idle in its training loop."""
         timeout_s = HANG_SHARE * self.timeout_s
         roots = self.graph.roots()
-        waits = {id(wait): wait for wait in roots.values()}  # thousands of ranks may share one
-        waited = {key: (self._waited_s(w), self._name(w.pending)) for key, w in waits.items()}
-        idle = [rank for rank in roots if self.graph.stalled[rank].idle_s > timeout_s]
+        # Thousands of roots may share one wait, so its length and its ranks' names are made once.
+        waits = {id(wait): wait for wait in roots.values()}
+        summaries = {
+            key: (self._waited_in_loop_s(wait), self._name(wait.pending))
+            for key, wait in waits.items()
+        }
+        idle_roots = [rank for rank in roots if self.graph.stalled[rank].idle_s > timeout_s]
+
         for rank, wait in sorted(roots.items()):
-            state, (waited_s, who) = self.graph.stalled[rank], waited[id(wait)]
+            state = self.graph.stalled[rank]
+            waited_s, waiting_ranks = summaries[id(wait)]
             if waited_s <= timeout_s:
                 continue
-            name, waiting = self._name([rank]), f"{who} in {wait.name}"
+            name = self._name([rank])
+            waiting = f"{waiting_ranks} in {wait.name}"
             if state.exited:
                 text = f"{name} has exited, which blocks {waiting}"
-                return self._restart(Syndrome.MISMATCH, [rank], text, wait)
+                return self._restart_verdict(Syndrome.MISMATCH, [rank], text, wait)
+
             idle_s = min(state.idle_s, state.stalled_s, waited_s)
             if state.phase not in _LOOP_PHASES or idle_s <= timeout_s:
                 continue
             if state.gpu_stalled_s > timeout_s:  # the host is idle because it waits for its GPU
                 continue
+            # Only a data loader after the first step is reported before user_warn_s.
             if (state.first_step or not state.loading) and idle_s <= self.config.user_warn_s:
                 continue
             where = "in data loading" if state.loading else "in the script"
             text = f"{name} has been idle {where} for {idle_s:.1f} s, which blocks {waiting}"
-            # A loader that stalls again after a restart is slow at this step, and not hung.
-            restartable = state.loading and not state.first_step and not self.hangs.at(state.step)
-            timeout = self._extended(self._timeout("user_stall_s"), [rank])
-            if restartable:
-                timeout = min(timeout, self._allowed(LOADING, self._timeout("loader_stall_s")))
-            if restartable and idle_s > timeout.seconds:
-                text += f" ({timeout.setting})"
-                found = self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
-                return replace(found, evidence=found.evidence | {"section": "data loading"})
-            # The watchdog takes a rank that is idle in a backward pass for one that waits.
-            if idle_s > timeout.seconds + _WATCHDOG_LEAD_S and not self._another_may_proceed(idle):
-                text += f" ({timeout.setting})"
-                return self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
-            if state.loading and self.ended_waits.is_usual(LOADING, idle_s):
-                continue
-            text += f"; it is restarted at {timeout.seconds:g} s ({timeout.setting})"
-            found = self._restart(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
-            return replace(found, failures=())
+            if diagnosis := self._idle_verdict(state, idle_s, idle_roots, text, wait):
+                return diagnosis
         return None
 
-    def _restart(
+    def _idle_verdict(
+        self, state: StalledRank, idle_s: float, idle_roots: list[int], text: str, wait: Wait
+    ) -> Diagnosis | None:
+        """Return the restart for an idle root, or a warning while its timeout has not passed.
+
+        Returns None if a data loader's wait of about this length has ended by itself before.
+        """
+        rank = state.rank
+        # A loader that stalls again after a restart is slow at this step, and not hung.
+        is_loader_suspect = state.loading and not state.first_step and not self.hangs.at(state.step)
+        timeout = self._extended(self._timeout_of("user_stall_s"), [rank])
+        if is_loader_suspect:
+            loader_timeout = self._with_ended_waits(LOADING, self._timeout_of("loader_stall_s"))
+            timeout = min(timeout, loader_timeout)
+        if is_loader_suspect and idle_s > timeout.seconds:
+            text += f" ({timeout.setting})"
+            diagnosis = self._restart_verdict(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
+            return replace(diagnosis, evidence=diagnosis.evidence | {"section": "data loading"})
+
+        # The node's watchdog usually reports first.  But it misses a rank that is idle in a
+        # backward pass, because it takes that for a wait.
+        is_overdue = idle_s > timeout.seconds + _WATCHDOG_LEAD_S
+        if is_overdue and not self._another_may_proceed(idle_roots):
+            text += f" ({timeout.setting})"
+            return self._restart_verdict(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
+
+        if state.loading and self.ended_waits.is_usual(LOADING, idle_s):
+            return None
+        text += f"; it is restarted at {timeout.seconds:g} s ({timeout.setting})"
+        diagnosis = self._restart_verdict(Syndrome.NONCOMMUNICATION_HANG, [rank], text, wait)
+        return replace(diagnosis, failures=())
+
+    def _restart_verdict(
         self, syndrome: Syndrome, ranks: Collection[int], text: str, wait: Wait
     ) -> Diagnosis:
+        """Return ``_wait_verdict`` with the failures that restart the job."""
         kind = FailureKind.DESYNC if syndrome is Syndrome.MISMATCH else FailureKind.STALL
         failures = failures_of(kind, ranks, text, self.node_of)
-        return replace(self._about(syndrome, ranks, text, wait), failures=failures)
+        return replace(self._wait_verdict(syndrome, ranks, text, wait), failures=failures)
 
-    def _about(
+    def _wait_verdict(
         self, syndrome: Syndrome, ranks: Collection[int], text: str, wait: Wait
     ) -> Diagnosis:
+        """Return a verdict against ``ranks`` whose evidence describes ``wait``."""
         evidence: dict[str, object] = {
             "operation": wait.operation.operation,
             "sequence": wait.sequence,
@@ -490,11 +620,15 @@ class HangRules:
             "absent": sorted(wait.absent),
             "waited_s": round(self._stalled_s(wait), 3),
         }
-        return self._diagnosis(syndrome, ranks, text, evidence)
+        return self._verdict(syndrome, ranks, text, evidence)
 
-    def _diagnosis(
+    def _verdict(
         self, syndrome: Syndrome, ranks: Collection[int], text: str, evidence: dict[str, object]
     ) -> Diagnosis:
+        """Return a verdict against ``ranks`` that restarts nothing.
+
+        It asks for the suspects' stacks, and for that of a healthy rank, if possible a waiting one.
+        """
         suspects = tuple(sorted(ranks))
         others = sorted(self.node_of.keys() - set(suspects))
         healthy = [rank for rank in others if self.graph.waits_of(rank)] or others
@@ -516,10 +650,11 @@ class HangRules:
 
 
 def all_awaited(waits: Iterable[Wait]) -> bool:
-    """Whether each rank is known to be waiting for its operation."""
-    return all(one.awaited for wait in waits for one in wait.pending.values())
+    """Whether every rank is known to wait for its operation, and has not merely begun it."""
+    return all(call.awaited for wait in waits for call in wait.pending.values())
 
 
-def _call(wait: Wait, rank: int) -> str:
-    one = wait.pending[rank]
-    return "barrier" if one.operation == "barrier" else f"{one.operation} of {one.nbytes} bytes"
+def _describe_call(wait: Wait, rank: int) -> str:
+    """Describe for a message what ``rank`` has called."""
+    call = wait.pending[rank]
+    return "barrier" if call.operation == "barrier" else f"{call.operation} of {call.nbytes} bytes"
