@@ -1,8 +1,14 @@
 """Tells which collectives a stalled rank waits in, from sequence numbers alone.
 
-A backend counts the collectives that the host has enqueued, and the flight recorder's counters say
-how many of them have completed.  Each mark in the GPU's stream keeps the backends' counts, which
-shows the collectives that the GPU can't have reached.  Only timed steps add names and sizes.
+``stall_evidence.py`` uses this for a backend whose flight recorder's entries can't be read safely.
+There are three sources:
+
+- A backend's *count* is its sequence number: how many collectives the host has enqueued in a group.
+- The flight recorder's *counters* are a pair for each group: enqueued and completed operations.
+- Each mark in the GPU's stream (``gpu_progress.py``) keeps the counts of its moment, which shows
+  the collectives that the GPU can't have reached.
+
+Only timed steps add names and sizes.
 
 Sequence numbers can't tell some hangs apart.  Different calls, and two groups' collectives in
 opposite orders, look like a collective that all ranks have entered.  In a group with sends or
@@ -32,20 +38,21 @@ from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress
 from ftrain.runtime.extensions.diagnosis.recorder import identifier, stride_of
 
 Counters = Mapping[int, tuple[int, int]]  # enqueued and completed, by the recorder's id of a group
-Row = tuple[GroupProgress, PendingCollective | None]
+Row = tuple[GroupProgress, PendingCollective | None]  # what the telemetry page shows of a group
+_Call = tuple[str, int, str, int]  # the group's name, the sequence number, the operation, its bytes
 
-_CALLS_KEPT = 4096  # more than fit in a launch queue
+_CALLS_KEPT = 4096  # more than the host can be ahead of its GPU
 
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """One backend of a process group, at one moment."""
+    """The count of one backend of a process group, at one moment."""
 
-    group: str  # its name
+    group: str  # the group's name
     backend: str
     enqueued: int
     ranks: Sequence[int]
-    uid: int | None = None  # the recorder's id, which only ProcessGroupNCCL tells
+    uid: int | None = None  # the recorder's id of the group, which only ProcessGroupNCCL tells
 
     @property
     def key(self) -> tuple[str, str]:
@@ -54,9 +61,11 @@ class Count:
 
 
 class CountedGroups:
-    """The groups of these backends.  Create it in the training thread.
+    """The evidence for the process groups of the backends with these ``names``.
 
-    ``retry_s`` gives NCCL's retry time for a backend's name and some ranks.
+    ``RankTelemetry`` creates it in the training thread.  The hooks tell it of calls, and
+    ``StallEvidence`` asks for :meth:`rows` in the heartbeat thread.  ``retry_s`` returns NCCL's
+    retry time for a backend's name and some ranks.
     """
 
     def __init__(
@@ -68,25 +77,29 @@ class CountedGroups:
         self._backends = names
         self._progress = progress
         self._retry_s = retry_s
-        self._groups: Sequence[str] = []  # all of torch's, when `_gpu_counters` was made
+        # By group name: the function that returns its count on the GPU.  This is a cache, which was
+        # made when torch had `_known_groups`.
         self._gpu_counters: dict[str, Callable[[], int]] = {}
+        self._known_groups: Sequence[str] = []
+        # These two hold values of `Count.key`.
         self._with_transfers: set[tuple[str, str]] = set()
         self._of_other_threads: set[tuple[str, str]] = set()
-        self._call: tuple[str, int, str, int] | None = None  # that the host is inside
-        self._calls: deque[tuple[str, int, str, int]] = deque(maxlen=_CALLS_KEPT)
-        self._earlier = self.gpu_counts()  # these hold up no step
+        self._call: _Call | None = None  # the call that the host is inside
+        self._calls: deque[_Call] = deque(maxlen=_CALLS_KEPT)  # the GPU calls of timed steps
+        # Collectives from before this point hold up no step, so they count as complete.
+        self._counts_at_start = self.gpu_counts()
         progress.count_collectives = self.gpu_counts
 
     def close(self) -> None:
-        """Let go of the backends."""
+        """Drop the references to the backends."""
         self._backends = ()
         self._gpu_counters = {}
 
     def gpu_counts(self) -> dict[str, int]:
-        """The collectives that each group has enqueued on the GPU."""
+        """Return, by group name, how many collectives were enqueued on the GPU.  Each mark asks."""
         groups = list(dist.distributed_c10d._world.pg_names.values())
-        if groups != self._groups:
-            self._groups = groups
+        if groups != self._known_groups:
+            self._known_groups = groups
             self._gpu_counters = {
                 group.group_name: backend._get_sequence_number_for_group
                 for group, backend in _backends_named(self._backends)
@@ -95,15 +108,15 @@ class CountedGroups:
         return {group: count() for group, count in self._gpu_counters.items()}
 
     def note_transfer(self, group: str, device_type: str) -> None:
-        """The recorder's counters of this group are no longer those of its collectives."""
+        """Stop using this group's counters, because they count its sends and receives too."""
         self._with_transfers.add((group, device_type))
 
     def note_other_thread(self, group: str, device_type: str) -> None:
-        """A thread that does not train uses this group."""
+        """Stop reporting this group's collectives as pending, because another thread uses it."""
         self._of_other_threads.add((group, device_type))
 
     def begin_call(self, group: str, operation: str, nbytes: int) -> None:
-        """A timed step is about to enqueue a collective on the GPU."""
+        """Note the name and size of a collective that a timed step is about to enqueue on a GPU."""
         count = self._gpu_counters.get(group)
         self._call = None if count is None else (group, count() + 1, operation, nbytes)
 
@@ -111,22 +124,30 @@ class CountedGroups:
         """Keep the call's name, if the backend has counted it as exactly one collective."""
         call = self._call
         self._call = None
-        if call is not None and (count := self._gpu_counters.get(call[0])) and count() == call[1]:
+        if call is None:
+            return
+        group, sequence, _, _ = call
+        count = self._gpu_counters.get(group)
+        if count and count() == sequence:
             self._calls.append(call)
 
     def rows(
         self, counters: Mapping[str, Counters], where: Where, gpu_stalled: bool
     ) -> list[Row] | None:
-        """Each group's progress and pending collective.  ``where`` is the training thread.
+        """Return each used group's progress and pending collective.
 
-        None if the host may be waiting in a group whose counters are not known.
+        Returns None if the host may be waiting in a gloo group whose counters are not known.
+
+        Args:
+            counters: the flight recorder's counters, by backend.
+            where: what the training thread's stack shows it to be in.
         """
         rows = []
         lacks_counters = False
         for backend in self._backends:
-            counts = _counts(backend)
-            found = match_counters(counts, counters[backend], self._with_transfers)
-            for count, counter in zip(counts, found, strict=True):
+            counts = _backend_counts(backend)
+            matched = match_counters(counts, counters[backend], self._with_transfers)
+            for count, counter in zip(counts, matched, strict=True):
                 if len(count.ranks) < 2 or not count.enqueued:
                     continue
                 if backend == CPU_BACKEND:
@@ -134,11 +155,18 @@ class CountedGroups:
                     rows.append(self._cpu_row(count, counter, where))
                 else:
                     rows.append(self._gpu_row(count, counter, where, gpu_stalled))
-        explained = gpu_stalled or any(pending for _, pending in rows)
-        return None if lacks_counters and where is Where.COLLECTIVE and not explained else rows
+
+        is_explained = gpu_stalled or any(pending for _, pending in rows)
+        if lacks_counters and where is Where.COLLECTIVE and not is_explained:
+            return None
+        return rows
 
     def _cpu_row(self, count: Count, counter: tuple[int, int] | None, where: Where) -> Row:
-        """Only a blocking call is known to be the training thread's, and it is the newest."""
+        """Return the row of a gloo group.
+
+        Only a blocking call is known to be the training thread's, and that is the newest
+        collective.  So no other one is ever shown as pending.
+        """
         is_open = counter is not None and counter[0] != counter[1]
         progress = self._group_progress(count, count.enqueued - is_open, count.enqueued)
         if not is_open or where is not Where.COLLECTIVE or count.key in self._of_other_threads:
@@ -151,18 +179,27 @@ class CountedGroups:
     def _gpu_row(
         self, count: Count, counter: tuple[int, int] | None, where: Where, gpu_stalled: bool
     ) -> Row:
-        passed, reach = self._progress.counts_around(count.group, count.enqueued)
-        if counter is None:  # only the marks tell, and the newest that the GPU may be in stands in
-            completed = reach - 1
-            waits = reach > passed and (gpu_stalled or where is Where.COLLECTIVE)
+        """Return the row of a group on a GPU.  Its oldest incomplete collective may be pending."""
+        before_passed, reachable = self._progress.counts_around(count.group, count.enqueued)
+        if counter is None:
+            # Only the marks tell.  The GPU may be in any collective between two of them, and the
+            # newest one stands for them all.
+            completed = reachable - 1
+            is_waiting = reachable > before_passed and (gpu_stalled or where is Where.COLLECTIVE)
         else:
-            # ProcessGroupNCCL's counters lack a collective while the host is inside the call.
-            in_call = count.enqueued > counter[0] and where is not Where.USER
-            completed = counter[1] if counter[0] != counter[1] else count.enqueued - in_call
+            recorder_enqueued, recorder_completed = counter
+            if recorder_enqueued != recorder_completed:
+                completed = recorder_completed
+            else:
+                # ProcessGroupNCCL's counters lack a collective while the host is inside the call.
+                in_call = count.enqueued > recorder_enqueued and where is not Where.USER
+                completed = count.enqueued - in_call
             # Before the first step, no mark tells whether the GPU is stalled.
-            waits = gpu_stalled or where is not Where.USER or self._progress.stream is None
-        completed = max(completed, self._earlier.get(count.group, 0))
-        entered = max(reach, completed)
+            is_waiting = gpu_stalled or where is not Where.USER or self._progress.stream is None
+        completed = max(completed, self._counts_at_start.get(count.group, 0))
+        entered = max(reachable, completed)
+
+        # The training thread may append meanwhile, so this iterates over a copy.
         calls = {
             sequence: (operation, nbytes)
             for group, sequence, operation, nbytes in self._calls.copy()
@@ -170,7 +207,7 @@ class CountedGroups:
         }
         backlog_bytes = sum(nbytes for _, nbytes in calls.values())
         progress = self._group_progress(count, completed, entered, backlog_bytes)
-        if not waits or completed >= reach or count.key in self._of_other_threads:
+        if not is_waiting or completed >= reachable or count.key in self._of_other_threads:
             return progress, None
         return progress, PendingCollective(
             progress.group,
@@ -203,29 +240,32 @@ class CountedGroups:
 def match_counters(
     counts: Sequence[Count], counters: Counters, with_transfers: Collection[tuple[str, str]]
 ) -> list[tuple[int, int] | None]:
-    """The recorder's counters for each of a backend's groups; None where they are not certain.
+    """Return the recorder's counters for each of a backend's ``counts``; None where uncertain.
 
-    The recorder numbers groups in the order of their creation, which is that of ``counts``.
+    The recorder knows groups only by its own ids.  It gives them out in the order in which the
+    groups were created, which is also the order of ``counts``, and lists only groups that were
+    used.
     """
     used = [count.group for count in counts if count.enqueued or count.key in with_transfers]
     in_order = [counters[uid] for uid in sorted(counters)]
-    found: list[tuple[int, int] | None] = []
+    matched: list[tuple[int, int] | None] = []
     for count in counts:
         if count.key in with_transfers or not count.enqueued:
-            found.append(None)
+            matched.append(None)
         elif count.uid is not None:
-            found.append(counters.get(count.uid))
+            matched.append(counters.get(count.uid))
         else:
-            # A destroyed group keeps its counters, and then only the values can tell.
-            possible = (
-                [in_order[used.index(count.group)]] if len(used) == len(in_order) else in_order
-            )
-            equal = {counter for counter in possible if counter[0] == count.enqueued}
-            found.append(equal.pop() if len(equal) == 1 else None)
-    return found
+            # A destroyed group keeps its counters.  The order is of no use then, and only an equal
+            # number of enqueued collectives can identify the group.
+            has_same_groups = len(used) == len(in_order)
+            candidates = [in_order[used.index(count.group)]] if has_same_groups else in_order
+            equal = {counter for counter in candidates if counter[0] == count.enqueued}
+            matched.append(equal.pop() if len(equal) == 1 else None)
+    return matched
 
 
-def _counts(name: str) -> list[Count]:
+def _backend_counts(name: str) -> list[Count]:
+    """Return the current count of each group that has the backend ``name``, oldest group first."""
     return [
         Count(
             group=group.group_name,
@@ -239,7 +279,10 @@ def _counts(name: str) -> list[Count]:
 
 
 def _backends_named(names: Collection[str]) -> Iterator[tuple[Any, Any]]:
-    """The groups that have such a backend, oldest first, each with that backend."""
+    """Yield each group that has a backend with one of these names, and that backend.
+
+    The oldest group comes first.
+    """
     for group in list(dist.distributed_c10d._world.pg_names):
         for name in names:
             # Another thread may be creating or destroying the group.

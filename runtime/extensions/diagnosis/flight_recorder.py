@@ -1,5 +1,9 @@
 """Reads torch's flight recorder, which by default keeps a process's last 2,000 collectives.
 
+Each backend has a recorder.  Its *entries* describe one collective each, and its *counters* give
+each group's newest enqueued and completed operation.  ``stall_evidence.py`` reads them once a rank
+has stalled, if :func:`survey` has found at the start that they show the job's collectives.
+
 A dump of the entries holds the GIL, and copies the whole buffer even with ``onlyActive``.  That of
 ``ProcessGroupNCCL`` also queries CUDA events, which a driver may block in just the hang that is to
 be explained.  So of that recorder, and of a large one, only the counters are read.
@@ -31,18 +35,22 @@ from ftrain.runtime.base.patching.catalog import FLIGHT_RECORDER, TESTED, missin
 from ftrain.runtime.base.process_group import backend_for, backends
 from ftrain.runtime.extensions.diagnosis.recorder import nccl_counts, parse_counts
 
-CPU_BACKEND, GPU_BACKEND = "gloo", "nccl2"
+CPU_BACKEND = "gloo"
+GPU_BACKEND = "nccl2"  # torch's newer NCCL backend
 OLDER_GPU_BACKEND = "nccl"  # ProcessGroupNCCL
-ENTRIES_MAX = 2048  # that a dump may have
+ENTRIES_MAX = 2048  # the entries of a larger recorder are never dumped
 _DEFAULT_SIZE = 2000
-_SIZE = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")  # the first that is set counts
 GPU_LAG_S = 1.1  # nccl2's watchdog looks for completed collectives once a second
-_GPU_SINCE = "2.16"  # an earlier recorder takes nccl2's collectives for complete once enqueued
-_OPERATION_IDS_SINCE = "2.16"  # the counters are ids from 0, except ProcessGroupNCCL's
-_BLOCKING_WAIT = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")  # the first that is set counts
-_TRUE = ("1", "y", "yes", "t", "true")  # as torch reads a variable
+# Before this torch version, the recorder takes nccl2's collectives for complete once enqueued.
+_NCCL2_SINCE = "2.16"
+# From this version on, the counters are ids that start at 0, except those of ProcessGroupNCCL.
+_OPERATION_IDS_SINCE = "2.16"
+# Of each pair of environment variables, the first that is set counts.
+_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
+_BLOCKING_WAIT_VARIABLES = ("TORCH_NCCL_BLOCKING_WAIT", "NCCL_BLOCKING_WAIT")
+_TRUE = ("1", "y", "yes", "t", "true")  # the values that torch takes for true
 _USE_NCCL = "use the backend 'nccl'"
-# Parts of torch's names, without underscores.  The first that a name contains decides.
+# Maps parts of torch's names, without underscores, to our operations.  The first match decides.
 _OPERATIONS = {
     "allreduce": "all_reduce",
     "allgather": "all_gather",
@@ -50,6 +58,7 @@ _OPERATIONS = {
     "alltoall": "all_to_all",
     **{name: name for name in ("broadcast", "reduce", "gather", "scatter", "barrier")},
 }
+# By the recorder's name of a dtype.  Any other dtype counts as one byte.
 _ELEMENT_BYTES = {
     **dict.fromkeys(("Half", "BFloat16", "Short", "UInt16"), 2),
     **dict.fromkeys(("Float", "Int", "UInt32", "ComplexHalf"), 4),
@@ -62,14 +71,15 @@ _ELEMENT_BYTES = {
 class Entry:
     """A collective that the host has enqueued."""
 
-    group: str  # its name
+    group: str  # the group's name
     sequence: int  # from 1, in its group
     operation: str
     nbytes: int
-    tensors: tuple[int, int]  # inputs and outputs; they differ on the root of a gather or scatter
+    # The numbers of input and output tensors, which differ on the root of a gather or a scatter.
+    tensors: tuple[int, int]
     enqueued_ns: int  # by the wall clock
     completed: bool
-    thread: int
+    thread: int  # that has enqueued it, as `threading.get_ident()` gives it
     in_autograd_thread: bool
 
 
@@ -82,41 +92,47 @@ class Obstacle:
 
 
 def survey(gpu: torch.device | None) -> tuple[tuple[str, ...], list[Obstacle]]:
-    """The backends to read, or else the obstacles.  Neither, if no group has a known backend.
+    """Check whether the flight recorders can explain a hang in the present process groups.
 
-    ``gpu`` is the device on which the rank trains.
+    Returns the backends whose recorders to read, and the obstacles to that.  At most one of the two
+    is not empty, and both are empty if no group has a known backend.  ``gpu`` is the device on
+    which the rank trains.
     """
     if dist.group.WORLD is None:
         return (), []
     if missing(FLIGHT_RECORDER):
         cause = f"ftrain can't read the flight recorder of torch {torch.__version__}"
         return (), [Obstacle(cause, f"use a tested torch ({TESTED['torch']})")]
-    found: set[str] = set()
+
+    in_use: set[str] = set()
     obstacles = []
     for group in list(dist.distributed_c10d._world.pg_names):
         if type(group) is dist.ProcessGroup:  # a subclass may bypass torch's operators altogether
-            names, its_obstacles = _survey_group(group, gpu)
-            found |= names
-            obstacles += its_obstacles
+            names, group_obstacles = _survey_group(group, gpu)
+            in_use |= names
+            obstacles += group_obstacles
     if buffer_size() <= 0:
         cause = "torch's flight recorder is off"
-        obstacles.append(Obstacle(cause, f"set {_SIZE[0]}={_DEFAULT_SIZE}"))
-    if obstacles or not found:
+        obstacles.append(Obstacle(cause, f"set {_SIZE_VARIABLES[0]}={_DEFAULT_SIZE}"))
+    if obstacles or not in_use:
         return (), list(dict.fromkeys(obstacles))
-    # gloo's counters do for a GPU job's side groups, but not for the collectives of backward.
-    if found == {CPU_BACKEND} and not has_entries(CPU_BACKEND):
+
+    # gloo's counters are enough for a GPU job's side groups.  But gloo completes collectives out of
+    # order, so they don't show which one a backward pass waits for.
+    if in_use == {CPU_BACKEND} and not has_entries(CPU_BACKEND):
         cause = f"gloo's flight recorder has more than {ENTRIES_MAX} entries"
-        return (), [Obstacle(cause, f"set {_SIZE[0]}={_DEFAULT_SIZE}")]
+        return (), [Obstacle(cause, f"set {_SIZE_VARIABLES[0]}={_DEFAULT_SIZE}")]
     # A recorder that was turned off when it was created knows no groups.
-    if not all(json.loads(_dump(name)).get("pg_config") for name in found - {OLDER_GPU_BACKEND}):
+    if not all(json.loads(_dump(name)).get("pg_config") for name in in_use - {OLDER_GPU_BACKEND}):
         cause = "torch's flight recorder knows no process group"
-        return (), [Obstacle(cause, f"set {_SIZE[0]}={_DEFAULT_SIZE} before the launch")]
-    return tuple(sorted(found | {CPU_BACKEND})), []  # a script may add a gloo group at any time
+        return (), [Obstacle(cause, f"set {_SIZE_VARIABLES[0]}={_DEFAULT_SIZE} before the launch")]
+    return tuple(sorted(in_use | {CPU_BACKEND})), []  # a script may add a gloo group at any time
 
 
 def _survey_group(
     group: dist.ProcessGroup, gpu: torch.device | None
 ) -> tuple[set[str], list[Obstacle]]:
+    """Return the names of one group's backends, and the obstacles to reading their recorders."""
     names = set()
     obstacles = []
     for device_type, given_name in sorted(backends(group).items()):
@@ -144,10 +160,10 @@ def _survey_group(
 
 
 def _gpu_obstacles(backend: Any, given_name: str) -> Iterator[Obstacle]:
-    """What hides the GPU's progress in a backend, which the script has named ``given_name``."""
+    """Yield what hides the GPU's progress in ``backend``, which the script calls ``given_name``."""
     name = backend.name()
     on_rocm = torch.version.hip is not None
-    use_newer = f"use the backend 'nccl' of torch {_GPU_SINCE} or later"
+    use_newer = f"use the backend 'nccl' of torch {_NCCL2_SINCE} or later"
     if name == OLDER_GPU_BACKEND:
         # With ROCm, a dump of the counters also asks each communicator for its state.
         if on_rocm or not hasattr(torch._C._distributed_c10d, "_dump_nccl_trace_json"):
@@ -157,24 +173,24 @@ def _gpu_obstacles(backend: Any, given_name: str) -> Iterator[Obstacle]:
             yield Obstacle(cause, "unset TORCH_DISTRIBUTED_DEBUG")
     elif name != GPU_BACKEND:
         yield Obstacle(f"the job uses the backend {name!r}", _USE_NCCL)
-    elif torch.__version__ < _GPU_SINCE:
+    elif torch.__version__ < _NCCL2_SINCE:
         use_older = "set TORCH_DIST_USE_NCCL2=0"
         if given_name != "nccl":  # the variable only says what that name stands for
             use_older = f"{_USE_NCCL} with TORCH_DIST_USE_NCCL2=0"
         yield Obstacle(
-            f"the newer NCCL backend does not report completion before torch {_GPU_SINCE}",
+            f"the newer NCCL backend does not report completion before torch {_NCCL2_SINCE}",
             use_newer if on_rocm else f"{use_older} (or upgrade torch)",
         )
     # Blocking waits turn the watchdog off, so DDP's last bucket looks incomplete after a step.
-    given = [one for one in _BLOCKING_WAIT if variable(one)]
-    if given and variable(given[0]).lower() in _TRUE:
-        yield Obstacle("NCCL's waits are blocking", f"set {_BLOCKING_WAIT[0]}=0")
+    set_keys = [key for key in _BLOCKING_WAIT_VARIABLES if variable(key)]
+    if set_keys and variable(set_keys[0]).lower() in _TRUE:
+        yield Obstacle("NCCL's waits are blocking", f"set {_BLOCKING_WAIT_VARIABLES[0]}=0")
 
 
 @functools.cache
 def buffer_size() -> int:
-    """The entries that each recorder keeps.  torch too reads the variables only once."""
-    value = next(filter(None, map(variable, _SIZE)), "")
+    """Return how many entries each recorder keeps.  Like torch, it reads the variables once."""
+    value = next(filter(None, map(variable, _SIZE_VARIABLES)), "")
     number = re.match(r"\s*[+-]?\d+", value)  # as C++'s stoi does
     return int(number[0]) if number else _DEFAULT_SIZE
 
@@ -185,51 +201,57 @@ def has_entries(backend: str) -> bool:
 
 
 def counters(backend: str) -> dict[int, tuple[int, int]]:
-    """The numbers, from 1, of the newest enqueued and completed operation.  Takes 0.2 ms.
+    """Return the numbers, from 1, of each group's newest enqueued and completed operation.
 
-    The keys are the recorder's ids of the groups that have been used, destroyed ones too.
+    The keys are the recorder's ids of the groups that have been used, destroyed ones too.  A call
+    takes 0.2 ms.
     """
     if backend == OLDER_GPU_BACKEND:
-        found = nccl_counts()
+        by_group = nccl_counts()
         shift = 0
     else:
-        found = parse_counts(_dump(backend))
+        by_group = parse_counts(_dump(backend))
         shift = int(torch.__version__ >= _OPERATION_IDS_SINCE)
     return {
         group: (max(0, enqueued + shift), max(0, completed + shift))
-        for group, (enqueued, completed) in found.items()
+        for group, (enqueued, completed) in by_group.items()
     }
 
 
 def entries(backend: str) -> tuple[list[Entry], bool]:
-    """The collectives, oldest first, and whether some are missing.
+    """Return the recorded collectives, oldest first, and whether older ones are missing.
 
-    Without :func:`has_entries`, all are.
+    If :func:`has_entries` is false, all of them are missing.
     """
     if not has_entries(backend):
         return [], True
     rows = json.loads(_dump(backend, entries=True)).get("entries", [])
-    found = [entry for entry in map(_entry, rows) if entry is not None]
-    return found, bool(rows) and rows[0]["record_id"] > 0
+    collectives = [entry for entry in map(_parse_entry, rows) if entry is not None]
+    return collectives, bool(rows) and rows[0]["record_id"] > 0
 
 
 def ranks_of(name: str) -> list[int]:
-    """The ranks of the group with this name; empty if it has been destroyed."""
+    """Return the ranks of the group with this name; empty if it has been destroyed."""
     world = dist.distributed_c10d._world
-    for group, its_name in list(world.pg_names.items()):
-        if its_name == name:
+    for group, group_name in list(world.pg_names.items()):
+        if group_name == name:
             return sorted(world.pg_group_ranks.get(group, ()))
     return []
 
 
 def _dump(backend: str, entries: bool = False) -> bytes:
+    """Return the JSON dump of a backend's recorder, by default without its entries."""
     core: Any = torch._C
-    which = () if backend == CPU_BACKEND else (backend,)  # torch 2.13 has no such argument
-    dump: bytes = core._distributed_c10d._dump_fr_trace_json(entries, False, *which)
+    backend_argument = (
+        () if backend == CPU_BACKEND else (backend,)
+    )  # torch 2.13 has no such argument
+    dump: bytes = core._distributed_c10d._dump_fr_trace_json(entries, False, *backend_argument)
     return dump
 
 
-def _entry(row: dict[str, Any]) -> Entry | None:
+def _parse_entry(row: dict[str, Any]) -> Entry | None:
+    """Convert an entry of the dump; None for a send, a receive or an unknown operation."""
+    # For example, "gloo:all_reduce" becomes "allreduce".
     name = re.sub("^.*:|_", "", row["profiling_name"])
     operation = next((ours for part, ours in _OPERATIONS.items() if part in name), None)
     if operation is None or row["is_p2p"]:

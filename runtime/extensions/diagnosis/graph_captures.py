@@ -1,7 +1,8 @@
-"""Notices that a CUDA graph has collectives, also if no hook is on them while it is captured.
+"""Notices that a CUDA graph contains collectives, even if no hook is installed during its capture.
 
-Neither the hooks nor torch's flight recorder see a replay, so a GPU may then wait for other ranks
-where it seems stuck.
+Neither the hooks nor torch's flight recorder see a graph's replay.  A GPU that waits for other
+ranks in one would look stuck.  So after such a capture, ``gpu_progress.py`` tells the rules that
+this rank's GPU may be waiting unseen, and they don't blame it.
 """
 
 from __future__ import annotations
@@ -22,21 +23,28 @@ from ftrain.runtime.base.process_group import backend_for
 
 
 class GraphCaptures:
-    """What this process has captured.  A graph may be older than the Session, and outlive it."""
+    """Remembers whether this process has captured a collective in a CUDA graph.
+
+    ``CAPTURES`` is the only instance, because a graph may be older than the Session, and outlive
+    it.
+    """
 
     def __init__(self) -> None:
-        self.has_collectives = False
-        self._watches = False
-        self._counts: dict[str, int] = {}  # when the newest capture began
+        self.has_collectives = False  # the hooks set this too, and nothing resets it
+        self._is_watching = False
+        self._counts: dict[str, int] = {}  # `_gpu_counts()` when the newest capture began
 
     @guarded(DIAGNOSIS)
     def watch(self, environment: RankEnvironment) -> None:
-        """From now on, compare the groups' counts of operations before and after each capture."""
+        """Start comparing the groups' counts of operations before and after each capture.
+
+        The patches stay for the life of the process, and a second call does nothing.
+        """
         detection = environment.config.detection
         wanted = detection.enabled and detection.diagnosis and environment.world_size > 1
-        if self._watches or not wanted or missing(FLIGHT_RECORDER):
+        if self._is_watching or not wanted or missing(FLIGHT_RECORDER):
             return
-        self._watches = True
+        self._is_watching = True
         patches = Patches(DIAGNOSIS)
         for graph_class in graph_classes():
             patches.wrap(graph_class, "capture_begin", self._begin)
@@ -54,7 +62,7 @@ class GraphCaptures:
 
 
 def _gpu_counts() -> dict[str, int]:
-    """By the name of each group with other ranks: its operations on GPUs, captured ones too."""
+    """Return each group's number of operations on GPUs, captured ones too, by the group's name."""
     counts: dict[str, int] = {}
     for group, name in list(dist.distributed_c10d._world.pg_names.items()):
         with suppress(RuntimeError):  # it has no backend for GPUs, or one that does not count

@@ -1,4 +1,8 @@
-"""Decides whether a rank records every collective, and tells the user what that costs."""
+"""Decides whether a rank records every collective, and tells the user what that costs.
+
+Usually torch's flight recorder can explain a hang, and collectives run without ftrain's hooks.  An
+*obstacle* is a reason why it can't.  ftrain then records them itself (``recorder.py``).
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from ftrain.configs.schema import FtrainConfig
 from ftrain.runtime.base.notices import notice
 from ftrain.runtime.extensions.diagnosis.flight_recorder import Obstacle, survey
 
-# After a recovery in place, the recorder's groups are not those of the script.
+# After a recovery in place, the collectives run in other process groups than the script's.
 _IN_PLACE = Obstacle("recovery.in_place is on", "set recovery.in_place=false")
 _COST = (
     "Measured on CPUs, that adds 30 microseconds to a small all-reduce, and 825 to an FSDP2 step "
@@ -24,8 +28,8 @@ class Recording:
     """Where the evidence about a rank's collectives comes from.
 
     Attributes:
-        readable: the backends whose flight recorder is read.  Without any, ftrain records.
-        obstacles: why it has to, unless the user has asked for that.
+        readable: the backends whose flight recorder is read.  If empty, ftrain records instead.
+        obstacles: why ftrain has to record.  It is empty if the user has asked for that.
     """
 
     readable: tuple[str, ...] = ()
@@ -33,7 +37,7 @@ class Recording:
 
     @staticmethod
     def choose(config: FtrainConfig, gpu: torch.device | None) -> Recording:
-        """The choice for the present process groups, in a rank that trains on ``gpu``."""
+        """Return the choice for the present process groups, in a rank that trains on ``gpu``."""
         if config.detection.record_collectives == "always":
             return Recording()
         if config.recovery.in_place:
@@ -42,12 +46,13 @@ class Recording:
         return Recording(readable, tuple(obstacles))
 
     def announce(self, environment: RankEnvironment) -> None:
-        """Say once in a launch what the obstacles cost, and how to remove them."""
-        # Watched ranks keep no record of what earlier ones have shown.
-        if not self.obstacles or (environment.context is None and environment.restart_count):
+        """Tell the user, once in a launch, what the obstacles cost and how to remove them."""
+        # Under preset=watch, a rank has no record of the notices that were shown before a restart.
+        is_watched_restart = environment.context is None and environment.restart_count
+        if not self.obstacles or is_watched_restart:
             return
-        causes = ", and ".join(one.cause for one in self.obstacles)
-        remedies = ", and ".join(dict.fromkeys(one.remedy for one in self.obstacles))
+        causes = ", and ".join(obstacle.cause for obstacle in self.obstacles)
+        remedies = ", and ".join(dict.fromkeys(obstacle.remedy for obstacle in self.obstacles))
         notice(
             f"diagnosis records every collective, because {causes}. {_COST}. To avoid it, "
             f"{remedies}; to accept it, set detection.record_collectives=always"

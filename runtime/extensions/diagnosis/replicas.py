@@ -1,4 +1,9 @@
-"""Which ranks can be compared: by the part of the model they hold, and by equal parameters."""
+"""Decides which ranks can be compared, and hashes the parameters that they share.
+
+Ranks with the same *role* hold the same part of the model, so their step times should be alike.
+*Replicas* are ranks that hold the very same parameters, so their *digests* (hashes) must be equal.
+The coordinator compares both (``recovery/protocol/diagnosis/``).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from ftrain.runtime.state.values.digests import is_dense, start_digest
 
 
 def role_of(models: Mapping[str, torch.nn.Module]) -> int:
-    """Equal on ranks whose parameters have the same names and global shapes."""
+    """Return a role that is equal on ranks whose parameters have equal names and global shapes."""
     return identifier(
         [
             (model, name, () if torch.nn.parameter.is_lazy(value) else tuple(value.shape))
@@ -28,14 +33,16 @@ def role_of(models: Mapping[str, torch.nn.Module]) -> int:
 
 
 def optimizer_role(optimizer: torch.optim.Optimizer) -> int:
-    """Equal on ranks whose optimizers have parameters of the same global shapes.
+    """Return a role for a script without a Session, from its parameters' global shapes.
 
-    FSDP1 shows each rank a flat slice of a parameter, whose length says nothing.
+    FSDP1 shows each rank a flat slice of a parameter, whose length says nothing and is left out.
     """
-    parameters = (one for group in optimizer.param_groups for one in group["params"])
-    return identifier(
-        [() if getattr(one, "_fsdp_flattened", False) else tuple(one.shape) for one in parameters]
-    )
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    shapes = [
+        () if getattr(parameter, "_fsdp_flattened", False) else tuple(parameter.shape)
+        for parameter in parameters
+    ]
+    return identifier(shapes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +56,9 @@ class StartedDigest:
 def replica_digest(
     models: Mapping[str, torch.nn.Module], rank: int, world_size: int, step: int
 ) -> ReplicaDigest | None:
-    """A digest of the largest set of parameters that other ranks hold too; None without any."""
-    if (started := start_replica_digest(models, rank, world_size, step)) is None:
+    """Return the digest of :func:`start_replica_digest`, after waiting for the GPU."""
+    started = start_replica_digest(models, rank, world_size, step)
+    if started is None:
         return None
     started.arrived.synchronize()
     return started.result()
@@ -63,24 +71,37 @@ def start_replica_digest(
     step: int,
     optimizer_state: Callable[[str], Iterable[torch.Tensor]] = lambda ranks: (),
 ) -> StartedDigest | None:
-    """:func:`replica_digest` without waiting for a GPU, and of those ranks' ``optimizer_state``."""
+    """Start hashing the parameters that other ranks hold too, without waiting for the GPU.
+
+    Parameters may be replicated over different sets of ranks.  Only the set that shares the most
+    bytes is compared.  Returns None if no parameter is replicated, or if a tensor is offloaded.
+
+    Args:
+        step: the number of completed steps.
+        optimizer_state: returns the optimizer state that a set of ranks shares, to be hashed too.
+    """
+    # A set of ranks is given as a string, which is `str(rank)` for a parameter without replicas.
     held = holdings(models.values(), rank, world_size)
     parameters = {id(p): p for module in models.values() for p in module.parameters()}
-    shared = [
-        (held[key].key, local)
-        for key, parameter in parameters.items()
-        if held[key].key != str(rank) and is_dense(local := local_part(parameter))
-    ]
-    sizes: Counter[str] = Counter()
-    for ranks, local in shared:
-        sizes[ranks] += local.nbytes
-    if not sizes:
+    replicated: list[tuple[str, torch.Tensor]] = []  # each local tensor, with its set of ranks
+    nbytes_by_ranks: Counter[str] = Counter()
+    for parameter_id, parameter in parameters.items():
+        holders = held[parameter_id].key
+        if holders == str(rank):
+            continue
+        local = local_part(parameter)
+        if is_dense(local):
+            replicated.append((holders, local))
+            nbytes_by_ranks[holders] += local.nbytes
+    if not nbytes_by_ranks:
         return None
-    [(ranks, nbytes)] = sizes.most_common(1)
-    tensors = [local for key, local in shared if key == ranks]
+
+    [(ranks, nbytes)] = nbytes_by_ranks.most_common(1)
+    tensors = [local for holders, local in replicated if holders == ranks]
     try:
         arrived, digest = start_digest([*tensors, *optimizer_state(ranks)])
     except TensorGoneError:  # the script has offloaded the state
         return None
-    replicas, count = identifier(ranks, nbytes), len(ranks_of(ranks))
+    replicas = identifier(ranks, nbytes)
+    count = len(ranks_of(ranks))
     return StartedDigest(arrived, lambda: ReplicaDigest(rank, step, replicas, count, digest()))

@@ -1,4 +1,9 @@
-"""Splits each step of a rank into data loading, compute, waiting for collectives and the rest."""
+"""Splits a rank's timed steps into data loading, compute, waiting for collectives and the rest.
+
+These four are the *sections*.  The rest is snapshots, declared phases and the like, for which the
+rules blame no rank.  The result is a ``StepTimes``, from which the coordinator finds stragglers and
+slow links.  A *mark* is a CUDA event in the stream in which the steps run (``gpu_progress.py``).
+"""
 
 from __future__ import annotations
 
@@ -16,37 +21,44 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.extensions.diagnosis.all_to_all import AllToAllLoad
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress, Mark
 
-_LOADING, _COMPUTE, _WAITING, _OTHER = range(4)  # in the order of StepTimes
+_LOADING, _COMPUTE, _WAITING, _OTHER = range(4)  # the sections, in the order of StepTimes' fields
 _IN_STEP = (Phase.STEP, Phase.OPTIMIZER)
 LOOP_PHASES = frozenset((*_IN_STEP, Phase.BOUNDARY))
-_WARMUP_STEPS = 2  # they compile, allocate and connect
-_RECORD_EVERY_NS = 8_000_000  # of faster steps only every 2nd, 4th, ... is recorded
-_LATE_STEPS_MAX = 1024  # more than fit in a launch queue
-_MARKS_KEPT = 4096  # of one step, before those that the GPU has passed are added up
+_WARMUP_STEPS = 2  # the first timed steps are dropped, because they compile, allocate and connect
+_RECORD_EVERY_NS = 8_000_000  # of steps that are shorter, only every 2nd, 4th, ... is emitted
+_UNEMITTED_STEPS_MAX = 1024  # more steps than the host can be ahead of its GPU
+_MARKS_KEPT = 4096  # with this many marks in a step, those that the GPU has passed are added up
 
 
 @dataclass(slots=True)
-class _Step:
-    """A step that the host has ended."""
+class _EndedStep:
+    """A timed step that the host has ended, and that the GPU may still be running."""
 
     step: int
-    spent_ns: list[int]  # by the host, in each section
-    marks: list[tuple[Mark, int]]  # where the GPU begins each section; empty without one
-    cpu_wait_ns: int
+    spent_ns: list[int]  # the host's time in each section
+    marks: list[tuple[Mark, int]]  # each with the section that begins there; empty without a GPU
+    cpu_wait_ns: int  # for which the training thread was runnable, but had no core
     batch_size: int
     routine: bool  # all ranks emit it, however short it is
-    received_bytes: int
-    gpu_spent_ns: list[int]  # in each section, before the first of `marks`
+    received_bytes: int  # in all-to-alls
+    gpu_spent_ns: list[int]  # the GPU's time in each section, before the first of `marks`
 
 
 class StepTimer:
     """Charges the training thread's time to one section at a time, and passes steps to ``emit``.
 
+    ``RankTelemetry`` owns it, and has to create it in the training thread.  It reports the phases
+    and the steps' ends, and the hooks report the waits.
+
     The host may run ahead of a GPU and wait for it anywhere.  So on a GPU the sections are timed
     by marks in the steps' stream, and a step is emitted once the GPU has passed them.
 
-    Of a step that is not ``timed``, only the duration is taken.  ``on_duration`` gets that of every
-    step, and the ``overhead_s`` that :meth:`end_step` was given.
+    Of a step that is not ``timed``, only the duration is taken.  ``on_duration`` gets the duration
+    of every step, and the ``overhead_s`` that :meth:`end_step` was given.
+
+    Args:
+        role: is equal on the ranks whose step times can be compared.
+        emit: gets the fields of ``StepTimes`` from ``step`` to ``received_bytes``.
     """
 
     def __init__(
@@ -56,30 +68,39 @@ class StepTimer:
         world_size: int = 1,
         progress: GpuProgress | None = None,
     ) -> None:
-        self.role, self._emit = role, emit
+        self.role = role
+        self._emit = emit
         self.load = AllToAllLoad()
         self.timed = True
         self.on_duration: Callable[[float, float], None] = lambda step_s, overhead_s: None
         self.progress = progress or GpuProgress(TelemetryPage(-1))
         self._record_every_ns = max(_RECORD_EVERY_NS, telemetry_interval_s(world_size) * 1e9)
-        self._spent_ns = [0, 0, 0, 0]
-        self._base = self._section = _OTHER
-        self._since_ns = monotonic_ns()
-        self._between_steps = False
-        self._waits = 0  # nested
-        self._steps = 0
-        self._typical_ns = float(self._record_every_ns)
+        self._typical_ns = float(self._record_every_ns)  # a moving average of the timed steps
+        self._steps = 0  # the timed steps so far
+
+        # The current step.
         self._phase = Phase.UNTRACKED
+        self._base_section = _OTHER  # the section that applies outside waits
+        self._section = _OTHER  # the section that is being charged
+        self._since_ns = monotonic_ns()  # when that began
+        self._between_steps = False  # a step has ended, and the next one does not have its batch
+        self._wait_depth = 0  # waits can be nested
+        self._spent_ns = [0, 0, 0, 0]  # this and the next two are as in `_EndedStep`
         self._marks: list[tuple[Mark, int]] = []
-        self._gpu_spent_ns = [0, 0, 0, 0]  # before those marks
-        self._late: deque[_Step] = deque(maxlen=_LATE_STEPS_MAX)
-        self._ended_ns = 0
-        self._end: Mark | None = None  # of the newest step
-        self._durations: deque[tuple[Mark, Mark, float]] = deque(maxlen=_LATE_STEPS_MAX)
+        self._gpu_spent_ns = [0, 0, 0, 0]
+
+        # The earlier steps.
+        self._unemitted: deque[_EndedStep] = deque(maxlen=_UNEMITTED_STEPS_MAX)
+        self._ended_ns = 0  # when the host ended the newest step
+        self._end_mark: Mark | None = None  # where the GPU ends it
+        # For each step that the GPU may not have ended: its first and last mark, and `overhead_s`.
+        self._durations: deque[tuple[Mark, Mark, float]] = deque(maxlen=_UNEMITTED_STEPS_MAX)
+
+        # This file's second number is the time for which the thread has waited for a CPU core.
         self._schedstat = -1
         with contextlib.suppress(OSError):  # a kernel without scheduler statistics
             self._schedstat = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
-        self._cpu_wait_ns = 0
+        self._cpu_wait_ns = 0  # that number, when it was last read
 
     def close(self) -> None:
         """Close the statistics file."""
@@ -88,117 +109,151 @@ class StepTimer:
             self._schedstat = -1
 
     def set_phase(self, phase: Phase) -> None:
-        """The lifecycle has entered ``phase``."""
+        """Note that the rank has entered ``phase``.
+
+        An untimed step does not tell the phases of the training loop apart.
+        """
         if self.timed:
-            self._enter(phase)
+            self._enter_phase(phase)
         elif phase not in LOOP_PHASES or self._phase not in LOOP_PHASES:
             if phase is not self._phase:
                 self.progress.end_phase(self._phase)
             self._phase = phase
         if phase is Phase.FINISHED:
             with contextlib.suppress(RuntimeError):  # the loop may have ended with a CUDA error
-                self._emit_late()
+                self._emit_passed()
 
-    def _enter(self, phase: Phase) -> None:
+    def _enter_phase(self, phase: Phase) -> None:
+        """Switch to the section of ``phase``.  Time between two steps counts as data loading."""
         if phase in _IN_STEP:
-            if self._base == _COMPUTE:  # the optimizer's begin and end change nothing
+            if self._base_section == _COMPUTE:  # the optimizer's begin and end change nothing
                 return
-            phase, base, self._between_steps = Phase.STEP, _COMPUTE, False
+            phase = Phase.STEP
+            base = _COMPUTE
+            self._between_steps = False
         else:
             base = _LOADING if self._between_steps and phase is Phase.BOUNDARY else _OTHER
+
         mark = None
         if phase is not self._phase:
             if phase is Phase.STEP:
                 self.progress.begin_step()
-            mark, self._phase = self.progress.end_phase(self._phase), phase
-        if base != self._base:
-            self._base = base
-            self._switch(mark)
+            mark = self.progress.end_phase(self._phase)
+            self._phase = phase
+        if base != self._base_section:
+            self._base_section = base
+            self._switch_section(mark)
 
     @contextlib.contextmanager
     def snapshot_wait(self) -> Iterator[None]:
-        """The block waits for a snapshot, or makes the GPU do so."""
-        base, self._base = self._base, _OTHER
-        self._switch()
+        """Charge the block to the rest, because it waits for a snapshot or makes the GPU do so."""
+        base = self._base_section
+        self._base_section = _OTHER
+        self._switch_section()
         try:
             yield
         finally:
-            self._base = base
-            self._switch()
+            self._base_section = base
+            self._switch_section()
 
     def begin_wait(self, mark: Mark | None = None) -> None:
-        """The step begins to wait for other ranks; ``mark`` saves recording another one."""
+        """Begin a wait for other ranks.  A caller that has just recorded a ``mark`` passes it."""
         if not self.timed:
             return
-        self._waits += 1
-        if self._waits == 1 and self._base != _OTHER:
-            self._spent_ns[self._section] += (now_ns := monotonic_ns()) - self._since_ns
-            self._since_ns, self._section = now_ns, _WAITING
+        self._wait_depth += 1
+        # This and `end_wait` run for every collective, so they save the call of `_switch_section`.
+        if self._wait_depth == 1 and self._base_section != _OTHER:
+            now_ns = monotonic_ns()
+            self._spent_ns[self._section] += now_ns - self._since_ns
+            self._since_ns = now_ns
+            self._section = _WAITING
             if self.progress.stream is not None:
                 self._mark_section(mark)
 
     def end_wait(self, mark: Mark | None = None) -> None:
-        """The end of the wait that began last."""
+        """End the wait that began last."""
         if not self.timed:
             return
-        if self._waits:
-            self._waits -= 1
-        if not self._waits and self._section == _WAITING:
-            self._spent_ns[_WAITING] += (now_ns := monotonic_ns()) - self._since_ns
-            self._since_ns, self._section = now_ns, self._base
+        if self._wait_depth:
+            self._wait_depth -= 1
+        if not self._wait_depth and self._section == _WAITING:
+            now_ns = monotonic_ns()
+            self._spent_ns[_WAITING] += now_ns - self._since_ns
+            self._since_ns = now_ns
+            self._section = self._base_section
             if self.progress.stream is not None:
                 self._mark_section(mark)
 
     def end_step(
         self, step: int, batch_size: int, routine: bool = False, overhead_s: float = 0.0
     ) -> None:
-        """Emit a timed ``step``, or keep it until the GPU has run it."""
-        self._base, self._between_steps, self._waits = _LOADING, True, 0
-        self._switch()
-        ended = _Step(
+        """End a timed ``step``, and emit it as soon as the GPU has run it.
+
+        Args:
+            routine: the step is in every rank's sample, so it is emitted however short it is.
+            overhead_s: what the hooks have cost in this step.
+        """
+        self._base_section = _LOADING
+        self._between_steps = True
+        self._wait_depth = 0
+        self._switch_section()
+        ended = _EndedStep(
             step=step,
             spent_ns=self._spent_ns,
             marks=self._marks,
-            cpu_wait_ns=self._cpu_wait(),
+            cpu_wait_ns=self._take_cpu_wait_ns(),
             batch_size=batch_size,
             routine=routine,
             received_bytes=self.load.take(),
             gpu_spent_ns=self._gpu_spent_ns,
         )
-        self._spent_ns, self._marks = [0, 0, 0, 0], self._marks[-1:]
+
+        # The step's last mark is also the next step's first.
+        self._spent_ns = [0, 0, 0, 0]
+        self._marks = self._marks[-1:]
         self._gpu_spent_ns = [0, 0, 0, 0]
         self._steps += 1
         self._take_duration(self._marks[0][0] if self._marks else None, overhead_s)
         if self._steps > _WARMUP_STEPS:
-            self._late.append(ended)
-            self._emit_late()
+            self._unemitted.append(ended)
+            self._emit_passed()
 
     def end_untimed_step(self) -> None:
-        """Take the step's duration."""
+        """End a step that is not timed: take only its duration."""
         on_gpu = self.progress.stream is not None
         self._take_duration(self.progress.end_phase(self._phase) if on_gpu else None, 0.0)
-        if self._late:
-            self._emit_late()
+        if self._unemitted:
+            self._emit_passed()
 
     def resume(self) -> None:
-        """Right after the end of an untimed step: time the next one."""
+        """Time the next step.  Call it right after the end of an untimed step."""
         self.timed = True
-        self._base = self._section = _LOADING
-        self._between_steps, self._waits, self._since_ns = True, 0, monotonic_ns()
-        self._marks = [(self._end, _LOADING)] if self._end is not None else []
+        self._base_section = _LOADING
+        self._section = _LOADING
+        self._between_steps = True
+        self._wait_depth = 0
+        self._since_ns = monotonic_ns()
+        self._marks = [(self._end_mark, _LOADING)] if self._end_mark is not None else []
         if self._phase in LOOP_PHASES:
             self._phase = Phase.BOUNDARY
-        self._cpu_wait()
+        self._take_cpu_wait_ns()  # drops the untimed steps' share
 
     def _take_duration(self, end: Mark | None, overhead_s: float) -> None:
-        """From the end of the previous step.  The host's clock says little if it runs ahead."""
-        begin, self._end = self._end, end
-        began_ns, self._ended_ns = self._ended_ns, monotonic_ns()
+        """Pass the time since the previous step's end to ``on_duration``.
+
+        On a GPU, the host's clock says little, because the host may run ahead.  The duration is
+        then taken up to the mark ``end``, in a later call if the GPU has not passed that yet.
+        """
+        begin = self._end_mark
+        self._end_mark = end
+        began_ns = self._ended_ns
+        self._ended_ns = monotonic_ns()
         if self._steps <= _WARMUP_STEPS:
             return
         if end is None:
             self.on_duration((self._ended_ns - began_ns) / 1e9, overhead_s)
             return
+
         durations = self._durations
         if begin is not None:
             durations.append((begin, end, overhead_s))
@@ -206,46 +261,69 @@ class StepTimer:
             begin, end, overhead_s = durations.popleft()
             self.on_duration(_gpu_ns(begin, end) / 1e9, overhead_s)
 
-    def _emit_late(self) -> None:
-        while self._late and all(map(_has_passed, self._late[0].marks)):
-            ended = self._late.popleft()
-            marks, spent_ns = ended.marks, ended.spent_ns
+    def _emit_passed(self) -> None:
+        """Emit the ended steps whose marks the GPU has passed, oldest first."""
+        while self._unemitted and all(map(_has_passed, self._unemitted[0].marks)):
+            ended = self._unemitted.popleft()
+            marks = ended.marks
+            spent_ns = ended.spent_ns
             total_ns = sum(spent_ns)
             if marks:
                 spent_ns = ended.gpu_spent_ns
                 total_ns = sum(spent_ns) + _gpu_ns(marks[0][0], marks[-1][0])
+
+            # Thin short steps out by a power of two.  Ranks that choose different powers then still
+            # have steps in common.
             self._typical_ns += (total_ns - self._typical_ns) / 8
-            every = 1 << int(self._record_every_ns / max(self._typical_ns, 1.0)).bit_length()
+            stands_for = 1 << int(self._record_every_ns / max(self._typical_ns, 1.0)).bit_length()
             if ended.routine:
-                every = 1
-            if ended.step % every:
+                stands_for = 1
+            if ended.step % stands_for:
                 continue
+
             _add_sections(spent_ns, marks)
             seconds = [ns / 1e9 for ns in (*spent_ns, ended.cpu_wait_ns)]
-            work = ended.batch_size, every, ended.received_bytes
-            self._emit([ended.step, self.role, *seconds, *work])
+            self._emit(
+                [
+                    ended.step,
+                    self.role,
+                    *seconds,
+                    ended.batch_size,
+                    stands_for,
+                    ended.received_bytes,
+                ]
+            )
 
-    def _switch(self, mark: Mark | None = None) -> None:
-        now_ns, before = monotonic_ns(), self._section
+    def _switch_section(self, mark: Mark | None = None) -> None:
+        """Charge the time so far to the current section, and begin the one that applies now."""
+        now_ns = monotonic_ns()
+        before = self._section
         self._spent_ns[before] += now_ns - self._since_ns
         self._since_ns = now_ns
-        self._section = _WAITING if self._waits and self._base != _OTHER else self._base
+        is_waiting = self._wait_depth and self._base_section != _OTHER
+        self._section = _WAITING if is_waiting else self._base_section
         if self._section != before and self.progress.stream is not None:
             self._mark_section(mark)
 
     def _mark_section(self, mark: Mark | None) -> None:
-        if (mark := mark or self.progress.mark()) is not None:
+        """Note that the GPU begins the current section at ``mark``, or else at a new mark."""
+        mark = mark or self.progress.mark()
+        if mark is not None:
             self._marks.append((mark, self._section))
             if not len(self._marks) % _MARKS_KEPT:
                 self._release_marks()
 
     def _release_marks(self) -> None:
-        """A step may last for hours, as when a script generates after its last update."""
+        """Add up and drop the marks that the GPU has passed, to bound their number.
+
+        A step may last for hours, as when a script generates after its last update.
+        """
         passed = list(takewhile(_has_passed, self._marks))
         _add_sections(self._gpu_spent_ns, passed)
         del self._marks[: max(0, len(passed) - 1)]
 
-    def _cpu_wait(self) -> int:
+    def _take_cpu_wait_ns(self) -> int:
+        """Return how long the training thread has waited for a CPU core since the last call."""
         before = self._cpu_wait_ns
         if self._schedstat >= 0:
             try:
@@ -260,6 +338,7 @@ def _has_passed(marked: tuple[Mark, int]) -> bool:
 
 
 def _add_sections(spent_ns: list[int], marks: list[tuple[Mark, int]]) -> None:
+    """Add the GPU's time between each two ``marks`` to the section that the first one begins."""
     for (begin, section), (end, _) in pairwise(marks):
         spent_ns[section] += _gpu_ns(begin, end)
 

@@ -16,7 +16,6 @@ from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.step.monitor.frames import FRAMES_MAX, place_of, read_stack
-from ftrain.runtime.step.monitor.frames import wrapper_files as wrapper_files
 from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
 from ftrain.runtime.step.monitor.unlisted_thread import UnlistedThread
 
