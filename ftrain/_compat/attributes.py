@@ -14,6 +14,25 @@ ATTRIBUTES: dict[str, dict[str, str]] = {
     "JobLapses": {"hear": "on_report"},
     "JobWaits": {"update": "on_phase"},
     "ProtectionCosts": {"hear": "on_report"},
+    # runtime/extensions/replicas/ and runtime/integrations/
+    "FleetMember": {
+        "bytes_healed": "fetched_bytes",
+        "gathering": "accumulating",
+        "moving": "before_update",
+        "sees_off": "take_departure",
+        "whole": "state_intact",
+    },
+    "Gradients": {"moves": "updates", "now": "current"},
+    "TrainerGroup": {"terms": "matching_settings"},
+    # runtime/state/
+    "DataPosition": {
+        "deal": "shard_batches",
+        "deal_samples": "shard_samples",
+        "deal_turns": "shard_turns",
+        "dealt": "sharded_over_groups",
+        "order_terms": "order_settings",
+        "terms": "matching_settings",
+    },
     # runtime/step/
     "StepLifecycle": {
         "keeper": "generation.backend",

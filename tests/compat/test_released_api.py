@@ -278,3 +278,24 @@ def test_a_lifecycle_has_its_released_attributes(tmp_path, monkeypatch):
         lifecycle.rollback.position_read = True
         assert lifecycle.rollback.replacement.position_read
         assert lifecycle.records is lifecycle.generation.records
+
+
+def test_renamed_methods_of_a_data_position_work_under_their_released_names():
+    from ftrain.runtime.state.data.loader_position import LoaderPosition
+
+    position = LoaderPosition(torch.utils.data.DataLoader(range(8), batch_size=2), None, 0)
+    assert position.terms() == position.matching_settings() != {}
+    assert position.deal == position.shard_batches  # the subclass's method
+    assert position.dealt is position.sharded_over_groups is True
+
+
+@pytest.mark.parametrize(
+    ("module", "released", "today"),
+    [
+        ("comms.fleet.protocol.messages", "Terms", "MatchingSettings"),
+        ("snapshot.lanes", "ONE_LANE", "CALLING_THREAD"),
+    ],
+)
+def test_a_renamed_constant_keeps_its_released_name(module, released, today):
+    imported = importlib.import_module(f"ftrain.{module}")
+    assert getattr(imported, released) is getattr(imported, today)

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from ftrain._compat.attributes import released_attributes
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import (
@@ -53,6 +54,7 @@ Describe = Callable[[], tuple[tuple[StateTensor, ...], bytes]]
 """Returns the state at this step boundary: its live tensors, and everything else as bytes."""
 
 
+@released_attributes
 class FleetMember:
     """Joins the fleet, fetches its state if necessary, and averages gradients with other groups.
 
