@@ -377,10 +377,11 @@ class SlotStore:
         for slot, state in enumerate(self.custody.slots(rank)):
             # The earlier manager may have granted an adopted slot ahead, and the rank may have
             # overwritten it without ever reaching this manager. So the claim is made on the rank's
-            # behalf. It fails if the header still names the same snapshot.
-            may_be_stale = state.state is SlotState.SEALED and (rank, slot) in self._adopted
-            if may_be_stale and (reader := self._try_reader(rank, slot)) is not None:
-                self.claim(rank, slot, reader.identity.version)
+            # behalf. It fails if the header still names the same snapshot. There is no header if
+            # the rank died between erasing the old one and writing its own.
+            if state.state is SlotState.SEALED and (rank, slot) in self._adopted:
+                reader = self._try_reader(rank, slot)
+                self.claim(rank, slot, None if reader is None else reader.identity.version)
             if state.state is SlotState.WRITING:
                 self.reload(rank, slot)
 

@@ -245,8 +245,9 @@ def test_manager_killed_in_mid_capture_costs_no_version(tmp_path: Path) -> None:
             assert rank.restored(3) == {0: state(0, 3)}
 
 
-@pytest.mark.parametrize("sealed", [True, False])
-def test_a_rank_overwrites_an_adopted_slot_and_dies_before_it_reconnects(tmp_path, sealed):
+@pytest.mark.parametrize("header", ["sealed", "begun", "erased"])
+def test_a_rank_overwrites_an_adopted_slot_and_dies_before_it_reconnects(tmp_path, header):
+    sealed = header == "sealed"
     with Manager(tmp_path) as manager:
         manager.group()
         with Rank(manager) as rank:
@@ -260,6 +261,8 @@ def test_a_rank_overwrites_an_adopted_slot_and_dies_before_it_reconnects(tmp_pat
             writer = rank.start(6)  # in the slot that was granted ahead
             if sealed:
                 writer.seal()
+            if header == "erased":  # as it is while the boundary's copies are made
+                writer.abandon()
             manager.rank_died(0)
             held = sorted(one.version.step for one in manager.finish_captures(deadline_s=0.1))
         assert held == [4, 5] + [6] * sealed
