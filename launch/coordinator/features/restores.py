@@ -29,6 +29,9 @@ class Restores(JobFeature):
         self.policy.bad_versions.withdraw(job.state.store.recovery.withdrawn)
         formation = job.machine.hard.formation
         self.policy.bad_versions.trusted = formation is not None and formation.restore.trusted
+        # An earlier coordinator may have begun a CheckFree rebuild in the incident that is open.
+        if formation is not None and formation.restarts and job.machine.hard.incident is not None:
+            self.policy.rebuilds.add(formation.epoch, formation.restore)
         self._step_s = 0.0
 
     def on_direct_uploads(self, store: DurableStore) -> None:

@@ -16,6 +16,7 @@ from ftrain.comms.protocol.messages import (
     Notice,
     Phases,
     RestorePlan,
+    StageRebuild,
     StopRequest,
     StoreOpened,
     VersionId,
@@ -253,6 +254,15 @@ def test_no_generation_starts_after_a_directory_is_lost(job):
 def test_a_replayed_step_just_ahead_does_not_blame_the_restore(job, replayed, until):
     job.state.store.recovery = RecoveryState(replayed_step=replayed)
     assert Restores(job).amend_plan(RestorePlan("durable", VERSION)).replay_until == until
+
+
+@pytest.mark.parametrize("incident", [OpenIncident(1, 20), None], ids=["open", "closed"])
+def test_a_new_coordinator_knows_the_stages_that_the_open_incident_has_rebuilt(job, incident):
+    stages = (StageRebuild(1, (0, 2)),)
+    plan = RestorePlan("checkfree", VERSION, stages=stages)
+    job.change(formation=replace(FORMATION, epoch=2, restore=plan, restarts=1), incident=incident)
+    from_rebuilt_snapshot = RestorePlan("memory", VersionId(2, 20))
+    assert Restores(job).policy.rebuilds.take(from_rebuilt_snapshot) == (stages if incident else ())
 
 
 def test_a_handover_is_recorded_before_the_machine_hears_of_it(job, tmp_path):
