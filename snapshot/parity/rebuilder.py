@@ -165,14 +165,23 @@ class Rebuilder:
         # The constructor blocks while it asks the survivors, so it runs in the thread.
         survey = partial(Reconstruction, order, version, connections, peers, _TIMEOUT_S, advance)
         reconstruction = await asyncio.get_running_loop().run_in_executor(self._thread, survey)
-        nbytes = sum(image.nbytes for image in reconstruction.images)
+
+        # An earlier manager may have died after publishing some of the ranks. A second copy of such
+        # a snapshot would take the slot that its rank needs for the next one.
+        sealed_ranks = {rank for rank, _ in self._store.custody.sealed(version)}
+        sizes = {
+            image.rank: image.nbytes
+            for image in reconstruction.images
+            if image.rank not in sealed_ranks
+        }
+        nbytes = sum(sizes.values())
 
         def report() -> None:
             received_bytes = reconstruction.received_bytes
             self._on_progress(RebuildProgress(version, order.lost, received_bytes, nbytes))
 
         with self.progress.reported(report):
-            await self._fill(reconstruction)
+            await self._fill(reconstruction, sizes)
         seconds = time.monotonic() - began_s
         return Rebuilt(version, order.lost, nbytes, seconds, reconstruction.damage)
 
@@ -186,10 +195,9 @@ class Rebuilder:
         has_newer = any(sealed.epoch == custody.epoch for sealed in custody.sealed_versions())
         return has_newer or sealed_ranks.issuperset(custody.local_ranks)
 
-    async def _fill(self, reconstruction: Reconstruction) -> None:
-        """Rebuild each lost rank's snapshot into a free slot, and register it with the store."""
-        places = [(image.rank, self._store.vacate(image.rank)) for image in reconstruction.images]
-        sizes = {image.rank: image.nbytes for image in reconstruction.images}
+    async def _fill(self, reconstruction: Reconstruction, sizes: dict[int, int]) -> None:
+        """Rebuild the snapshot of each rank in ``sizes`` into a free slot, and register it."""
+        places = [(rank, self._store.vacate(rank)) for rank in sizes]
         custody = self._store.custody
         loop = asyncio.get_running_loop()
 

@@ -8,7 +8,16 @@ from contextlib import closing, contextmanager
 from dataclasses import astuple
 
 import pytest
-from damage_trials import ROUND, SECRET, VERSION, Trial, is_sealed, running_loop, sealed_image
+from damage_trials import (
+    ROUND,
+    SECRET,
+    VERSION,
+    Memory,
+    Trial,
+    is_sealed,
+    running_loop,
+    sealed_image,
+)
 from parity_samples import write_parity
 
 from ftrain.checkpoint.formats.image import ImageReader
@@ -22,12 +31,14 @@ from ftrain.snapshot.parity import chunks
 from ftrain.snapshot.parity.damage import find_damage
 from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import ParityReader, ParityWriter
+from ftrain.snapshot.parity.rebuilder import Rebuilder
 from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.parity.reuse import ReusableBlocks
 from ftrain.snapshot.parity.stripes import Summer
 from ftrain.snapshot.parity.survivors import HopelessError
 from ftrain.snapshot.protocol.messages import SumRequest
 from ftrain.snapshot.source import Source
+from ftrain.snapshot.store import SlotStore
 
 SPARE = 99
 
@@ -138,6 +149,44 @@ def test_a_survivor_that_fails_in_the_middle_costs_what_was_under_way(parity, re
             with pytest.raises(PeerLostError, match="snapshot manager of node 2"):
                 group.rebuilt()
             assert not any(map(is_sealed, group.room.values()))
+
+
+def test_a_manager_rebuilds_only_the_ranks_that_its_predecessor_has_not_published():
+    async def rebuild(store, group):
+        async def grow(rank, nbytes, slot):
+            store.grow(rank, slot, store.allocate(rank, slot, nbytes))
+
+        results = []
+        rebuilder = Rebuilder(
+            store,
+            Identity("run", "smp", SPARE, 100),
+            SECRET,
+            grow=grow,
+            address_of=lambda node: group.nodes[node].listening.address,
+            on_rebuilt=results.append,
+            on_settled=lambda: None,
+            on_trouble=results.append,
+        )
+        rebuilder.begin(Rebuild(ROUND, 0, SPARE), VERSION, [*group.nodes])
+        await rebuilder.settled(VERSION)
+        rebuilder._network.close()
+        return results
+
+    with group_of(3, 1) as group:
+        images = group.images[0]
+        store = SlotStore(run_id="run", slots=2, memory_share_max=0.5)
+        store.custody.set_group(VERSION.epoch + 1, [0, 1], VERSION)
+        published = Memory(len(images[1]))
+        published.view[:] = images[1]
+        store.adopt(1, 0, published.fd)
+        (result,) = group.run_coroutine(rebuild(store, group))
+
+    # With two slots, a second copy would leave rank 1 none for its next snapshot.
+    assert store.custody.sealed(VERSION) == [(0, 0), (1, 0)]
+    assert {image.rank: bytes(image.view) for image in store.images(VERSION)} == images
+    assert result.nbytes == len(images[0])
+    for rank in images:
+        store.drop_slot(rank, 0)
 
 
 def rebuild_across_a_cut(group, writer, pair, after, monkeypatch):
