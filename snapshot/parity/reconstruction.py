@@ -188,6 +188,9 @@ class Reconstruction:
             HopelessError: too few undamaged parts are left.
             FtrainError: a survivor kept failing for ``timeout_s``, or the rebuild was cancelled.
         """
+        # The first survey may have set the deadline, and the caller has since allocated memory.
+        self._deadline_s = None
+
         self._partial_images = list(self._images_in(room))
         spans = [image.span for image in self._partial_images]
         record = self._record

@@ -151,6 +151,20 @@ def test_a_survivor_that_fails_in_the_middle_costs_what_was_under_way(parity, re
             assert not any(map(is_sealed, group.room.values()))
 
 
+def test_a_retry_of_the_survey_does_not_use_up_the_retries_of_the_decoding():
+    failed = set()
+
+    def fail_once_of_each_kind(request):
+        if type(request) not in failed:
+            failed.add(type(request))
+            raise PeerLostError("restarting")
+
+    with group_of(3, 1) as group:
+        group.nodes[2].before = fail_once_of_each_kind
+        group.rebuilt()  # its timeout of 0 s allows one retry
+    assert len(failed) > 1
+
+
 def test_a_manager_rebuilds_only_the_ranks_that_its_predecessor_has_not_published():
     async def rebuild(store, group):
         async def grow(rank, nbytes, slot):
