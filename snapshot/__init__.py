@@ -48,10 +48,11 @@ have sealed theirs. A *small image* has only a rank's non-sharded state, such as
   slots (``ranks.py``), and the announcements are repeated (``gossip.py``). No sealed snapshot is
   lost.
 - *The node*, or its agent. Its slots are gone, and no further snapshot commits, so the survivors
-  keep their newest committed one. A replacement fetches replicated state from them
-  (``fetcher.py``), and rebuilds sharded state from the newest snapshot that has parity
-  (``parity/``). If neither is possible, the job goes back to a checkpoint. A job that stops without
-  the node saves through ``handover.py``.
+  keep their newest committed one. If they hold copies of everything, a replacement fetches those
+  (``fetcher.py``). Otherwise all ranks go back to a snapshot with parity, usually the newest, and
+  the lost images are rebuilt (``parity/``). If neither is possible, or if a checkpoint is clearly
+  faster, the job restores a checkpoint. A job that stops without the node saves through
+  ``handover.py``.
 
 **Where we depart from REFT**
 

@@ -43,8 +43,8 @@ newest committed snapshot is in another slot, which no capture may overwrite
   complete.  The manager asks a rank of the same node that holds the same tensors, as under DDP
   (``snapshot/protocol/takeover.py``).  If its tensors are still at that boundary, this survivor
   fills in the missing chunks and seals the image (``engine.py``).  An image that was copied
-  entirely at the boundary needs only hashing.  Without such a survivor, as under FSDP, the job
-  again restores the newest committed snapshot.
+  entirely at the boundary needs only hashing.  The job waits ``snapshot.finish_capture_s`` for
+  this.  Without such a survivor, as under FSDP, it again restores the newest committed snapshot.
 
 Where we depart from DataStates-LLM:
 

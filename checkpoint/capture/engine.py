@@ -571,7 +571,7 @@ class CaptureEngine:
             self._statistics.captured += 1
             self._statistics.captured_step = job.version.step
             self._statistics.bytes_copied += len(writer.data)
-            # Waiting threads continue before the snapshot manager has answered.
+            # The barrier continues before the snapshot manager has answered, unlike start().
             self._lock.notify_all()
 
         if self._frozen_chunks is not None and not job.has_block:

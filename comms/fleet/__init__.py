@@ -38,7 +38,8 @@ One all-reduce
    operation (``operations.py``) and puts it on the current ring. The coordinator is not involved.
 2. The ring thread (``ring/ring.py``) waits in a barrier until all peers have begun the operation.
 3. The chunks go round the ring: first to be summed, then to be distributed
-   (``protocol/ring/ring.py``). A chunk that is overwritten in place is first copied to a backup.
+   (``protocol/ring/ring.py``). A chunk that is overwritten in place is first copied to a backup,
+   unless the caller can produce its input again, as it can with gradients.
 4. If a member has several ranks, each waits until all have their results (``group_peers.py``).
 5. In a second barrier round the ring, each peer says that it has the whole result. Only after that
    does ``FleetHandle.wait`` return. So if any peer has returned, every peer has the result.
@@ -46,8 +47,9 @@ One all-reduce
 If a peer dies in the middle
 ----------------------------
 
-1. Its neighbours report a broken connection (``link.py``). If it hangs instead, the others report
-   a stall (``operations.py``), and the coordinator finds that it does not answer pings.
+1. Its neighbours find their connections broken (``ring/ring.py``), and ``fleet.py`` reports that.
+   If it hangs instead, the others report a stall (``operations.py``), and the coordinator finds
+   that it does not answer pings.
 2. The coordinator (``protocol/coordinator.py``) orders a halt. Each survivor stops its ring and
    reports which chunks of the result it holds (``protocol/peer.py``, ``fleet.py``).
 3. The coordinator decides the operation (``protocol/verdicts.py``):
@@ -68,8 +70,9 @@ If the coordinator dies in the middle
 The all-reduce completes, and so do later ones, because the ring needs no coordinator. But no member
 can join, and if a peer dies as well, the survivors wait. A restarted or newly elected coordinator
 loads the stored view, and the peers find it (``leader_file.py``) and send their status again. If
-they are all in that view, nothing changes. If a view change was in progress, it halts the rings
-and decides as above. The coordinator of ``standalone.py`` stores nothing, and has no successor.
+they are all in that view, nothing changes. If a member has failed, or a halt or a granted view
+was unfinished, it halts the rings and decides as above. The coordinator of ``standalone.py`` stores
+nothing, and has no successor.
 
 Where we depart from PCCL
 -------------------------

@@ -332,7 +332,7 @@ class Fleet:
     def check_members(self) -> None:
         """Make the coordinator ping all members for a few seconds, and remove the dead ones.
 
-        Otherwise a failure is noticed only while an operation waits for the failed member.  A
+        Otherwise a hung or silent member is noticed only while an operation waits for it.  A
         joining peer calls this when it can't reach a peer from which it wants the state.
         """
         self._check_members_until_s = time.monotonic() + _CHECK_MEMBERS_S

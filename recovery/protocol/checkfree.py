@@ -1,13 +1,14 @@
 """Decides whether lost pipeline stages are rebuilt from their neighbours.
 
-The coordinator calls :func:`with_checkfree` whenever it plans a restore.  The ranks' side, and the
-whole path of a rebuild, are in ``runtime/extensions/pipeline/``.
+The coordinator's ``RestorePolicy`` calls :func:`with_checkfree`, through ``bad_versions.py``,
+whenever it plans a restore.  The ranks' side, and the whole path of a rebuild, are in
+``runtime/extensions/pipeline/``.
 
 The planner is not told the pipeline's shape, and reads it from the snapshots' *share keys*.  Such a
-key names the ranks that hold the same tensors.  Rank ``r`` runs stage ``r % stages``, so the key of
-a stage's blocks names all ranks of that stage.  Under FSDP2 each shard has a key of its own, so the
-ranks add a *marker* key that names the stage's ranks.  A key is *whole* if some node holds all of
-its bytes, and a stage is lost if one of its keys is not.
+key names the ranks that hold the same tensors.  Without FSDP2, rank ``r`` runs stage
+``r % stages``, and the key of a stage's blocks names all ranks of that stage.  Under FSDP2 each
+shard has a key of its own, so the ranks add a *marker* key that names the stage's ranks.  A key is
+*whole* if some node holds all of its bytes, and a stage is lost if one of its keys is not.
 
 In names, a *version* is a snapshot, and a *durable* version is a checkpoint.
 """

@@ -26,18 +26,21 @@ snapshots are A, B and C, and with m = 1::
 
 Chunks are processed in *blocks* of 2 MiB. A *round* computes the parity of one snapshot on all
 nodes. In identifiers, a ``version`` is a snapshot's ID, an ``image`` is one rank's snapshot, an
-``epoch`` counts the generations of ranks, and *sound* means that no damage was found.
+``epoch`` counts the generations of ranks, and *sound* means that no damage was found. An
+image's own chunks, which its digests cover, and its frozen blocks are other units than these.
 
 **One round**
 
 1. A snapshot commits. If parity is due (``snapshot/protocol/schedule.py``), the *leader*, which is
    the job's lowest-numbered node, opens a round for it (``snapshot/protocol/protection.py``).
-2. Each node pins that snapshot, and takes a parity slot (``protector.py``, ``slots.py``).
+2. Each node *pins* that snapshot, so that no rank overwrites it, and takes a parity slot
+   (``protector.py``, ``slots.py``).
 3. For each row that it holds, a node fetches the stripe's data chunks (``encoder.py``) from the
    other nodes (``chunks.py``), and adds them up (``stripes.py``). Training continues meanwhile.
 4. The node seals its slot by writing the record (``layout.py``), and votes.
 5. Once all nodes have voted, the snapshot is *protected*. Only then do the nodes drop the previous
-   round and its snapshot (``snapshot/protocol/keeping.py``).
+   round and its snapshot (``snapshot/protocol/keeping.py``). The exception is a node that is short
+   of memory, and can't go on otherwise (``Protector._free_slots_if_stuck`` and ``turn_off``).
 
 **One rebuild**
 
@@ -61,13 +64,14 @@ node and its memory are lost.
   (``slots.py``). The leader repeats its message, so the successor encodes again, or votes at once
   if its slot was sealed. The other nodes retry their fetches, and refuse the round if that takes
   too long (``protector.py``). A restarted leader opens a new round with a higher number.
-- *A node, in a round.* No node has dropped the previous round unless all had voted for the new one.
-  So the newest protected snapshot can still be rebuilt, and the job goes back to it.
+- *A node, in a round.* By step 5 above, the survivors still hold a protected snapshot. It can be
+  rebuilt, and the job goes back to it (``recovery/protocol/planner.py``).
 - *A survivor's manager, in a rebuild.* Its requests fail. The replacement keeps what it has
   verified, asks the survivors again, and retries (``reconstruction.py``). After 30 s without
-  progress the rebuild fails, and the job restores an older state.
+  progress the rebuild fails, and the generation ends. The snapshot is ruled out only if all
+  survivors could be reached (``runtime/step/backends/snapshots.py``).
 - *The replacement's manager, in a rebuild.* The unfinished slots have no headers, so its successor
-  finds no snapshot in them, and starts over (``rebuilder.py``).
+  finds no snapshot in them, and rebuilds those ranks again (``rebuilder.py``).
 - *A node, in a rebuild.* The coordinator makes a new plan. The survivors still hold the round, so
   it serves again if the group has lost at most *m* nodes. Otherwise the job restores a checkpoint.
 

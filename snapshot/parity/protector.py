@@ -13,7 +13,7 @@ decisions. On one node, a round takes these steps:
 5. ``_perform``: once all nodes have voted, drop the older parity and unpin its snapshot.
 
 If a step fails, this node refuses the round. The leader then abandons it and opens another one, and
-the older parity stays meanwhile.
+the older parity stays meanwhile, unless memory is short. In *lean mode* a rank has only two slots.
 
 In identifiers, a ``version`` is a snapshot's ID, and an ``epoch`` counts the generations of ranks.
 """

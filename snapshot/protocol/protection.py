@@ -13,7 +13,7 @@ One round:
 3. A node that has all its parity votes, in a :class:`TreeVote`.  The leader votes last.
 4. Once a node knows that all have voted, the round is *complete* (``over`` in messages).  Only then
    may it drop the parity of the round before (:class:`Protected`; see ``keeping.py``).
-5. The leader opens the next round as soon as there is a newer snapshot.
+5. The leader opens the next round for the first snapshot that is a parity interval newer.
 
 A node that can't take part, for example because it has overwritten the snapshot, sends
 :class:`Unable`.  The leader then *abandons* the round, and continues with step 5.

@@ -12,8 +12,9 @@ refer to that sequence.  It is cut into chunks, each of which is in one *stripe*
 3. If a region does not match, the survivors check their inputs to it (:class:`Inspect`), and it is
    decoded again without the damaged ones.
 
-If a survivor dies, its tasks are interrupted, and the remaining pieces are divided among the
-others.  The rebuild fails if a stripe has too few inputs left.
+If a survivor dies, its tasks are interrupted.  If the others have enough inputs, they share the
+remaining pieces.  Otherwise, as always with one parity row, ``Reconstruction`` waits for that
+survivor.  The rebuild fails if damage leaves a stripe with too few inputs.
 """
 
 from __future__ import annotations

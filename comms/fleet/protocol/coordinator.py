@@ -1,7 +1,7 @@
 """The fleet coordinator's state machine: it decides which replica groups are in each view.
 
 ``messages.py`` defines the terms, and ``peer.py`` is the other side.  Operations don't involve the
-coordinator: while nothing changes, it receives only link counters and sends nothing.
+coordinator: while nothing changes or stalls, it receives only link counters and sends nothing.
 
 **The start.**  GATHERING waits for enough groups, and then admits them by an orderly change.  It
 also waits up to ``join_ticks`` for an absent group that has newer state than all present ones
@@ -36,8 +36,8 @@ Failures that break no connection are found as follows:
   not begun the operation.  It is evicted after ``silence_ticks``.
 
 **If the coordinator dies,** its successor starts in RECOVERING, from the stored state, and waits
-for the peers' reports.  If they all use the stored view and no change was in progress, it goes to
-STEADY.  Otherwise it halts the rings once.
+for the peers' reports.  If a member has failed, or a halt or a granted view was unfinished, it
+halts the rings once.  Otherwise it goes to STEADY, and drops any change that was not granted yet.
 
 Two rules keep old processes and messages harmless.  A change's number is stored before it is sent,
 so no number is used twice.  And an incarnation that has dropped out of a view is never admitted
@@ -175,7 +175,7 @@ class FleetCoordinator:
 
     @property
     def hard(self) -> FleetHard:
-        """The newest hard state.  It is stored only once the server has acted on :meth:`ready`."""
+        """The newest state to persist.  It is stored once the server has acted on :meth:`ready`."""
         return self._hard
 
     def waits(self, tick_s: float) -> list[Wait]:

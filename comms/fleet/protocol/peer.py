@@ -104,8 +104,8 @@ class Install:
 class Switch:
     """After a hold: finish the operations before ``first``, then move to the prepared ring.
 
-    Answer: ``moved``, or ``refused`` if this peer already has the whole result of an operation that
-    belongs to the new view.  That can happen only if its hold had timed out.
+    Answer: ``moved``, or ``refused`` if an operation that belongs to the new view has ended here,
+    or if all peers have begun it in the old ring.  That can happen only if its hold had timed out.
     """
 
     view: int

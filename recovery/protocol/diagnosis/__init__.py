@@ -17,8 +17,9 @@ C4's terms and ours:
 
 A *verdict* is a ``Diagnosis``, and its *suspects* are the ranks that it names.  A rank is *stalled*
 if for a while it has not ended a step, enqueued or completed a collective, or seen its GPU advance.
-It is *quiet* if, in any phase, it shows no sign of work, such as CPU time or I/O.  A *watchdog* is
-an agent's own check of its ranks (``recovery/protocol/watchdog.py``), which sees only one node.
+It is *quiet* if, in any phase, it is idle, waits (even by spinning), has exited, or is inside
+``allow_idle()``.  A *watchdog* is an agent's own check of its ranks
+(``recovery/protocol/watchdog.py``), which sees only one node.
 
 One diagnosis, in which the GPU of rank 5 sticks before an all-reduce:
 
@@ -31,8 +32,8 @@ One diagnosis, in which the GPU of rank 5 sticks before an all-reduce:
    newest one of each node.
 4. ``wait_graph.py`` matches the ranks' calls by group and sequence number.  Rank 5 has not entered
    the all-reduce and waits for nobody, so it is the graph's *root*.
-5. ``hangs.py`` names rank 5 once its GPU has stood still for the timeout, and no other rank can
-   still release it.  Had all ranks entered the all-reduce, the agents would first have measured
+5. ``hangs.py`` names rank 5 once its GPU has stood still for ``hang_timeout_s``, and no other rank
+   can still release it.  Had all ranks entered the all-reduce, the agents would first have measured
    their links, and ``links.py`` would have looked for a cut one.
 6. ``launch/coordinator/features/diagnosis.py`` collects stacks, logs the verdict, and sends the
    suspect's agent a ``RestartOrder``.  The agent reports a rank failure, and from there
@@ -42,17 +43,20 @@ If a process dies in the middle of that:
 
 - A rank.  Its agent reports the failure, and the ranks restart without a verdict.  There are two
   exceptions.  If the backend's timeout has ended it, ``backend_timeouts.py`` names the ranks that
-  it waited for.  If it has exited with status 0, ``hangs.py`` names it once others wait for it.
-- An agent.  Its last report soon counts as stale (``rules.py``), and its ranks as making progress,
-  so ``hangs.py`` does not blame them.  The node's lease then expires, and the node counts as lost.
+  it waited for.  If it has exited with status 0, its agent or ``hangs.py`` names it once others
+  wait for it or fail.
+- An agent.  Its node counts as lost almost at once, without a verdict.  If the agent is only
+  silent, its last report soon counts as stale (``rules.py``), and its ranks as making progress, so
+  ``hangs.py`` does not blame them.  The node is then lost after ``detection.node_lease_s``.
 - The coordinator.  The rules persist nothing.  The agents measure the stalls and keep reporting
   them, so its successor finds the hang again.  They also keep the lengths of waits that have ended
-  by themselves.  The tests for slowness begin anew.  Meanwhile the watchdogs work without it.
+  by themselves.  The tests for slowness begin anew.  Meanwhile the watchdogs work without it.  If
+  the stall is twice the timeout old by then, the first verdict does not wait for the links' probe.
 
 Where we depart from C4:
 
 - We have no records from the transport layer.  The delay matrix comes from a TCP probe between the
-  agents, which runs only when collectives are slow or stalled.
+  agents, which runs only when collectives are slow or stalled, or after a communication hang.
 - Only a sample of the steps is timed, until a test is undecided.  Only durations are compared, so
   the hosts' clocks need not agree.
 - C4 relies on equal, periodic work.  We compare only ranks that hold the same part of the model,

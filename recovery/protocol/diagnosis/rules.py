@@ -514,7 +514,7 @@ class _Generation:
         """Return the newest report of each of these nodes, unless the node has fallen silent.
 
         The ranks of a silent node then count as making progress, so ``hangs.py`` does not blame
-        them.  If the node has died, its lease expires and ends the generation.
+        them.  If the node stays silent, its lease expires and ends the generation.
         """
         return [
             report

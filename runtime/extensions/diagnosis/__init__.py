@@ -6,11 +6,14 @@ happens when a process dies during one.  The design page is ``docs/design/diagno
 ``telemetry.py`` first.
 
 The rank writes its records into the tables of its *telemetry page*, which is memory that it shares
-with its agent (``comms/monitoring/rank_tables.py``).  So the agent can read them without the rank's
-help, even after the rank has stopped or died.  In a *timed step*, ftrain measures the waits for
-collectives, and ``sampling.py`` chooses those steps.  A *kernel* is a Python function that we
-register on one of torch's ``c10d`` operators.  The *host* is the rank's CPU side, and a *mark* is a
-CUDA event that shows how far the GPU has followed it.
+with its agent (``comms/monitoring/rank_tables.py``).  So the agent can still read what a rank wrote
+before it stopped or died.  The flight recorder's evidence gets there only after a standstill, and
+only if the rank's heartbeat thread still runs.
+
+In a *timed step*, ftrain measures the waits for collectives, and ``sampling.py`` chooses those
+steps.  A *kernel* is a Python function that we register on one of torch's ``c10d`` operators.  The
+*host* is the rank's CPU side, and a *mark* is a CUDA event that shows how far the GPU has followed
+it.
 
 Where the flight recorder shows enough, as ``recording.py`` decides, most collectives run without
 any of our code:

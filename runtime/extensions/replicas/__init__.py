@@ -38,10 +38,16 @@ If a rank dies in the middle of a step, its whole group is lost:
    all-reduce either completed with the lost group's gradients or repeated without them
    (``comms/fleet/protocol/verdicts.py``).  So all survivors get the same sum and member list.
 2. If the lost group is missing from the sum, the batch policy (``runtime/step/batch.py``) averages
-   over the survivors, drops the step, or adds a round.  That group's batches are drawn again.
-3. The group's own launcher restarts it.  It joins between two rounds, and fetches the current state
-   (``healing.py``) while the others wait for it in their next all-reduce.  If a donor dies, the
-   rest supply its part, or the transfer begins again.  The group counts from its second round on.
+   over the survivors, drops the step, or adds a round.  If ftrain shards the loader, that group's
+   batches are drawn again.
+3. The group's own launcher restarts it.  It joins between two all-reduces, and fetches the current
+   state (``healing.py``) while the others wait for it in the next one.  Its gradients count from
+   its second round on, so its death during the transfer costs no work.
+4. If a donor dies, the rest supply its part, or the transfer begins again (``FleetMember.join``).
+   If the last one dies, the coordinator sends the joining groups back, and waits for the group
+   with the newest state (``FleetCoordinator._send_back``).
+
+A round here is not the fleet's ``begin_round``, which only DiLoCo calls.
 
 Unlike torchft, a step asks the coordinator nothing while the membership is unchanged, and by
 default a failure does not discard the survivors' gradients.  A joining group reads from several

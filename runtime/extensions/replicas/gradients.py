@@ -210,8 +210,8 @@ class Gradients:
         current.sent = number + 1
         bucket = self._buckets[number]
         last = number == len(self._buckets) - 1
-        # Wait for the GPU here.  make() runs under the fleet's lock, so a wait in it would stop the
-        # heartbeats.
+        # Wait for the GPU here.  make() runs under the fleet's lock, so a wait in it would block
+        # the link thread, which answers the coordinator's pings.
         current.marks.wait(number)
 
         # The fleet calls this, from any thread, at each attempt of the all-reduce.

@@ -1,9 +1,12 @@
 """The donor's side of a state transfer: offers this rank's live state to groups that join.
 
 The state is not copied.  From a step boundary until that step's all-reduce is complete, no
-parameter changes, and the all-reduce can't complete without the joining group.  So the live tensors
-hold the boundary's state for as long as that group reads them.  The state is offered under the
-all-reduce's number, which the joining group knows as that of its first collective.
+optimizer steps, and the all-reduce can't complete without the joining group.  So the trained
+tensors hold the boundary's state for as long as that group reads them.  The state is offered under
+the all-reduce's number, which the joining group knows as that of its first collective.
+
+The script's own writes are not held back.  If it updates a parameter in place before
+``backward()``, such as a teacher's moving average, the joining group may get the updated value.
 
 ``healing.py`` is the joining side.  DiLoCo offers only a status in this way, and serves its tensors
 through :attr:`Standing.find_other`.

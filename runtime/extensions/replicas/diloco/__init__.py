@@ -32,14 +32,19 @@ One outer round, for one fragment (plain DiLoCo has a single fragment and no ove
 
 If a group dies in the middle of a round:
 
-1. The others train on, and skip its samples until the next merge.  If an exchange is running, the
-   fleet completes it or repeats it without that group (``comms/fleet/protocol/verdicts.py``).  The
-   divisor counts only the groups in the sum, so the survivors' outer weights stay identical.  A
-   group that hangs is removed once the others have waited beyond ``diloco.deadline_s``.
-2. The group restarts from its own snapshot, which includes any pending contribution.  If it has
-   missed no exchange (``Progress.can_resume``), it continues with its local weights.
-3. Otherwise it fetches the outer state while the others keep training (``transfer.py``).  It joins
-   the roster at the merge of a later exchange, and starts from the outer weights.
+1. The others train on, and skip its samples until they merge the first sum that lacks it.  If an
+   exchange is running, the fleet completes it or repeats it without that group
+   (``comms/fleet/protocol/verdicts.py``).  The divisor counts only the groups in the sum, so the
+   survivors' outer weights stay identical.
+2. The group restarts from its own snapshot, which includes a contribution that it has not merged
+   yet.  If it has missed no exchange (``Progress.can_resume``), it keeps its local weights.
+3. Otherwise it fetches the outer state while the others keep training (``transfer.py``).  If its
+   donor dies, it asks another.  It joins the roster at the merge of a later exchange, and starts
+   from the outer weights.  Until then its weight is zero, so its own death costs no work.
+
+A frozen process is removed by the fleet's timeouts, as in any all-reduce.  A group whose training
+loop is stuck is removed after ``diloco.deadline_s``, or with ``own_pace`` misses exchanges.
+``comms/fleet/__init__.py`` says what happens if the coordinator dies.
 
 Unlike in the papers, groups may come and go, and the average is weighted by samples.  The default
 outer momentum is 0.5 instead of 0.9.  Quantised values are evenly spaced instead of E3M0 floats,

@@ -54,8 +54,8 @@ _T = TypeVar("_T")
 _HEADER_BYTES = 256  # a header is a JSON array, padded with spaces to this length
 _SUM = Arithmetic(Reduction.SUM, torch.float32)
 LOOK_S = 0.005  # the time between checks of whether another group has begun a poll
-# A joining group polls again after so long even if no other does, since it notices a failure only
-# inside a collective.
+# A joining group polls again after so long even if no other does, since it notices a hung or
+# silent member only inside a collective.
 _POLL_AGAIN_S = 1.0
 
 Piece = tuple[torch.Tensor, torch.Tensor]

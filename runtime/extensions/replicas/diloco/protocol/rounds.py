@@ -226,7 +226,8 @@ def elect(headers: Mapping[int, Header]) -> Header | None:
     """Return the header that defines the exchange; None if no group contributes.
 
     The lowest purpose wins, then the most common subject, and then the lowest group number.  So a
-    group whose outer weights were corrupted is outvoted.
+    group whose outer weights were corrupted is outvoted by two others.  Between just two groups,
+    nothing tells which is right, and the lower number wins.
     """
     candidates = [header for _, header in sorted(headers.items()) if header.purpose.contributes]
     votes = Counter(header.subject for header in candidates)
