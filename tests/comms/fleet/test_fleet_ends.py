@@ -52,7 +52,7 @@ def test_one_that_ends_in_a_sum_has_its_input_back_and_the_others_have_theirs_ri
             tensors = [torch.ones(3_000_000) for _ in made]
             handles = [all_reduce(f, tensor) for f, tensor in zip(made, tensors, strict=True)]
             time.sleep(0.004 * attempt)
-            made[2]._end(FleetLeftError("for a test"))  # its link is not closed yet
+            made[2]._terminate(FleetLeftError("for a test"))  # its link is not closed yet
             for number in range(2):
                 handles[number].wait(20)
                 assert torch.all(tensors[number] == len(handles[number].members))
