@@ -1,16 +1,30 @@
 """The rules for hangs in a script without a Session, whose phases are unknown.
 
 An evaluation, a save or a compilation on one rank looks just like a hang there.  So the ranks are
-restarted only on proof: a GPU is lost, they have made different calls, or they wait for each other.
-Any other wait is only described, and ``wait_reports.py`` decides when the user hears of it.
+restarted only on proof.  At each look at the job, ``rules.py`` asks in this order:
 
-A *recorded* wait is an operation in the wait-for graph.  An *unrecorded* wait is known only from a
-quiet rank's stack or its count of collectives.
+1. :meth:`ScriptHangRules.judge` restarts the ranks if a GPU is lost, if they have made different
+   calls, or if they wait for each other.
+2. ``idle_ranks.py`` restarts them if some ranks stay idle, and all the others wait for them.
+3. :meth:`ScriptHangRules.open_wait` describes any other wait, and ``wait_reports.py`` decides when
+   the user hears of it.
+
+A *recorded* wait is an operation in the wait-for graph (``wait_graph.py``).  An *unrecorded* wait
+is known only from a quiet rank's stack or its count of collectives.  An operation is *awaited*
+unless it is asynchronous and the script has not waited for it yet.  It is *presumed* if the host
+has enqueued it on a GPU, which may be held up just before it.
+
+The class adds the conditions that make a proof, and inherits the rest from ``hangs.py``:
+
+- the rules ``_mismatch`` and ``_deadlock``, and ``_cycles``, which finds the graph's cycles;
+- ``_may_proceed`` and ``_another_may_proceed``: whether a rank may yet release the others;
+- ``_stalled_s`` and ``_in_transit_s``: how long a wait has lasted;
+- the ``_verdict`` methods, which build a ``Diagnosis``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from ftrain.comms.protocol.diagnosis_messages import PendingCollective, QuietRank
@@ -43,7 +57,14 @@ class ScriptHangRules(HangRules):
     lost_gpus: Mapping[int, tuple[str, ...]] = field(default_factory=dict)  # by node
 
     def judge(self) -> Diagnosis | None:
-        """Return the hang that the evidence proves, or else a cut link, which is only reported."""
+        """Return the hang that the evidence proves, or else a cut link, which is only reported.
+
+        Unlike in ``HangRules``, a frozen rank does not suspend the rules.  Here it may be in a long
+        call that holds the GIL, so the wait for it is described like any other.
+        """
+        # The inherited rules read their timeout from `timeout_s`, so a copy gives them a shorter
+        # one.  A deadlock keeps the full timeout, which grows with the step: a rank that looks
+        # blocked may be in a long step.
         early_rules = replace(self, timeout_s=self.early_timeout_s)
         return (
             early_rules._lost_gpu()
@@ -83,9 +104,11 @@ class ScriptHangRules(HangRules):
         """
         recorded = set(filter(self._is_waiting, self.graph.stalled))
         unrecorded = _unrecorded_waits_s(quiet).keys() - recorded
-        missing = set[int]().union(*map(self.graph.missing, self._blocking_waits())) - recorded
-        excused = unrecorded if missing - unrecorded else unrecorded - missing
-        return recorded | excused
+        missing = self._missing_from(self._blocking_waits()) - recorded
+        has_other_suspect = bool(missing - unrecorded)
+        if has_other_suspect:
+            return recorded | unrecorded
+        return recorded | (unrecorded - missing)
 
     def open_wait(self, quiet: Collection[QuietRank]) -> OpenWait | None:
         """Return the wait that holds the job up, if any.  It is called when nothing is proven.
@@ -97,8 +120,8 @@ class ScriptHangRules(HangRules):
         for wait in sorted(self._blocking_waits(), key=self._stalled_s, reverse=True):
             if suspects := self.graph.missing(wait) - waiting:
                 return self._wait_for_ranks(suspects, wait)
-        if diagnosis := self._wait_of_all():
-            return diagnosis
+        if wait_of_all := self._wait_of_all():
+            return wait_of_all
 
         working = set(range(self.world_size)) - waiting
         waiting_s = _unrecorded_waits_s(quiet)
@@ -110,6 +133,10 @@ class ScriptHangRules(HangRules):
     def _blocking_waits(self) -> list[Wait]:
         """Return the operations that hold up at least one rank."""
         return [w for w in self.graph.waits if any(map(_holds_up, w.pending.values()))]
+
+    def _missing_from(self, waits: Iterable[Wait]) -> set[int]:
+        """Return the ranks that any of these operations still waits for."""
+        return {rank for wait in waits for rank in self.graph.missing(wait)}
 
     def _lost_gpu(self) -> Diagnosis | None:
         """Find stalled ranks on a node whose agent has reported a lost GPU."""
@@ -145,19 +172,23 @@ class ScriptHangRules(HangRules):
 
     def _certain_deadlock(self) -> Diagnosis | None:
         """Find a cycle of awaited operations whose ranks are all blocked."""
-        rules = self._with_awaited_cycles()
-        ranks = rules.graph.deadlocked()
+        awaited_only = self._with_awaited_cycles()
+        ranks = awaited_only.graph.deadlocked()
         # A rank with several open operations may in truth wait for one outside the cycle.  So no
         # rank that is missing from any of them may be able to proceed.
         waits = {id(wait): wait for rank in ranks for wait in self.graph.waits_of(rank)}
-        others = set[int]().union(*map(self.graph.missing, waits.values())) - ranks
+        others = self._missing_from(waits.values()) - ranks
         if all(map(self._is_blocked, ranks)) and not any(map(self._may_proceed, others)):
-            return rules._deadlock()
+            return awaited_only._deadlock()
         return None
 
     def _with_awaited_cycles(self) -> ScriptHangRules:
-        """Return these rules on a graph whose cycles consist only of awaited operations."""
-        if all_awaited(self._cycles()[1]):
+        """Return these rules on a graph whose cycles consist only of awaited operations.
+
+        An operation that is not awaited proves no deadlock, because its rank may still be working.
+        """
+        _, waits_in_cycles = self._cycles()
+        if all_awaited(waits_in_cycles):
             return self
         stalled = {
             rank: replace(state, pending=tuple(call for call in state.pending if call.awaited))
@@ -181,8 +212,8 @@ class ScriptHangRules(HangRules):
     def _waits_on_gpu(self, rank: int) -> bool:
         """Whether the rank seems to wait on its GPU.
 
-        It does if the GPU is stalled, or if a pending operation is presumed or is the first of its
-        kind.  Ranks report those two flags for operations on GPUs.
+        It does if the GPU is stalled, or if a pending operation is presumed, or is the first of its
+        kind in its group (``first_use``).  Either is true only of an operation on a GPU.
         """
         state = self.graph.stalled[rank]
         return bool(state.gpu_stalled_s) or any(p.presumed or p.first_use for p in state.pending)
@@ -268,7 +299,8 @@ def _holds_up(call: PendingCollective) -> bool:
 
 def _unrecorded_waits_s(quiet: Collection[QuietRank]) -> dict[int, float]:
     """Return, by rank, for how long the quiet ranks have been waiting."""
-    return split_waiting([state for state in quiet if not state.exited])[0]
+    waiting_s, _ = split_waiting([state for state in quiet if not state.exited])
+    return waiting_s
 
 
 def _unproven(diagnosis: Diagnosis, waited_s: float, waiting: Collection[int]) -> OpenWait:
