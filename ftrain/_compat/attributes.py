@@ -15,14 +15,19 @@ ATTRIBUTES: dict[str, dict[str, str]] = {
     "JobWaits": {"update": "on_phase"},
     "ProtectionCosts": {"hear": "on_report"},
     # runtime/extensions/replicas/ and runtime/integrations/
+    "Bucket": {"words": "metadata"},
     "FleetMember": {
         "bytes_healed": "fetched_bytes",
+        "end": "end_loop_body",
+        "ends": "end_requested",
         "gathering": "accumulating",
         "moving": "before_update",
         "sees_off": "take_departure",
+        "standing": "round_state",
         "whole": "state_intact",
     },
-    "Gradients": {"moves": "updates", "now": "current"},
+    "Gradients": {"done": "carried_passes", "moves": "updates", "now": "current"},
+    "Standing": {"came": "set_joining_step", "move": "withdraw", "stand": "offer"},
     "TrainerGroup": {"terms": "matching_settings"},
     # runtime/state/
     "DataPosition": {

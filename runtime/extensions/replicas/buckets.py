@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import torch
 import torch.distributed as dist
 
+from ftrain._compat.attributes import released_attributes
 from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer
 from ftrain.runtime.state.tensors.sharding import local_part
 
@@ -23,23 +24,25 @@ BUCKET_BYTES = 25 * 1024 * 1024  # DDP's default
 all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 
 
+@released_attributes
 class Bucket:
     """A flat host buffer for some gradients of one dtype.
 
     For each all-reduce, ``Gradients`` calls :meth:`pack` and sums :attr:`share` over the replica
     groups.  It then calls :meth:`gather` and :meth:`unpack`, or :meth:`carry` if the optimizer step
-    needs another all-reduce.
+    needs another all-reduce.  In that one, a single replica group calls :meth:`add_carried` after
+    :meth:`pack`.
 
     Args:
         parameters: the parameters whose gradients (or local shards of them) the bucket holds.
         words: how many numbers of metadata follow the gradients.
         dtype: the buffer's type; by default that of the first parameter.
-        group: the ranks that have the same gradients; None if only this rank has them.
+        group: DDP's process group, whose ranks have the same gradients; None without DDP.
 
     Attributes:
         flat: the whole buffer: gradients, metadata, and padding to a multiple of the ranks.
         share: the slice of ``flat`` that this rank sends, and in which it receives the sum.
-        words: the slice of ``flat`` that holds the metadata.
+        metadata: the slice of ``flat`` that holds the metadata.
     """
 
     def __init__(
@@ -59,7 +62,7 @@ class Bucket:
 
         self.flat = host_buffer(share_size * ranks, dtype or parameters[0].dtype, parameters)
         self.share = self.flat[rank * share_size : (rank + 1) * share_size]
-        *views, self.words, _ = torch.split(self.flat, [*sizes, words, padding])
+        *views, self.metadata, _ = torch.split(self.flat, [*sizes, words, padding])
         self._sizes = sizes
         self._gathered: torch.Tensor | None = None  # all shares' sums, on the parameters' device
         self._own_parts = list(_overlaps(sizes, views, rank * share_size, (rank + 1) * share_size))
@@ -84,7 +87,7 @@ class Bucket:
 
     def carry(self) -> None:
         """Keep a copy of the summed gradients, without the metadata, for :meth:`add_carried`."""
-        self.words.zero_()
+        self.metadata.zero_()
         self._carried = self.share.clone()
 
     def add_carried(self) -> None:
@@ -106,6 +109,7 @@ class Bucket:
     def unpack(self, weight: float, wanted: Sequence[bool]) -> None:
         """Set each parameter's ``grad`` to its sum divided by ``weight``.
 
+        ``weight`` is the sum of the weights of the replica groups' gradients (``Batch.round``).
         ``wanted`` says for each parameter whether any replica group had a gradient for it.  If none
         had, ``grad`` becomes None, so that the optimizer skips the parameter.
         """
@@ -175,7 +179,8 @@ def make_buckets(
         last_qualifies = last_parameters[0].dtype is torch.float32 and last_group is None
     if not last_qualifies:
         contents.append(([], None))
-    last = Bucket(contents.pop()[0], words, torch.float32)
+    last_parameters, _ = contents.pop()
+    last = Bucket(last_parameters, words, torch.float32)
     return [*(Bucket(content, group=group) for content, group in contents), last]
 
 

@@ -50,7 +50,11 @@ _MODULO = 4096
 
 @dataclass(slots=True)
 class Gathering:
-    """The state of one round on this rank, from ``FleetMember.begin`` until the next round."""
+    """The state of one round on this rank, from ``FleetMember.begin`` until the next round.
+
+    ``FleetMember`` moves it from one loop body to the next through the methods.  The hooks of
+    :class:`Gradients` count the passes and buckets, and set the ``outcome``.
+    """
 
     op: FleetOp  # the all-reduce, which has one part for each bucket
     step: int  # completed steps when the round began
@@ -67,16 +71,55 @@ class Gathering:
     begun: bool = False  # a backward pass has begun and not ended
     sent: int = 0  # buckets that were added to the all-reduce
     outcome: Outcome | None = None  # the batch policy's decision; None while the round is open
-    told: bool = False  # FleetMember.end has returned the round's unused batches
+    told: bool = False  # take_unused_batches() has returned them
     skipped: bool = False  # a loop body has ended without a backward pass
     gone: frozenset[int] = frozenset()  # groups that left gracefully in this step's earlier rounds
-    saw_off: bool = False  # FleetMember.take_departure has answered for this round
+    saw_off: bool = False  # take_departure() has answered
     ends: bool = False  # this group asks to end the run; once the round is complete, any group does
 
     @property
     def left(self) -> frozenset[int]:
         """The groups that left gracefully since the previous round; valid once this one is over."""
         return frozenset(self.before) - {*self.op.handle.members} - self.op.handle.lost
+
+    def continue_step(self, previous: Gathering) -> None:
+        """Make this round a further one of the optimizer step that ``previous`` belongs to."""
+        self.gone = previous.gone | previous.left
+
+    def begin_loop_body(self) -> None:
+        """Note that another loop body of this open round begins."""
+        self.body = self.passes
+
+    def needs_another_loop_body(self) -> bool:
+        """Return whether this open round needs more passes after the current loop body's."""
+        return self.body + 1 < self.plan.passes
+
+    def end_loop_body(self) -> None:
+        """Note that a loop body has ended, and has left this round open."""
+        if self.passes == self.body:
+            self.skipped = True
+
+    def take_departure(self) -> bool:
+        """Return whether a group has left gracefully in this optimizer step; True at most once."""
+        if self.saw_off:
+            return False
+        self.saw_off = True
+        return bool(self.gone | self.left)
+
+    def take_unused_batches(self) -> tuple[tuple[int, int], ...]:
+        """Return this completed round's batches that were not trained on; later calls get none.
+
+        ``FleetMember.end_loop_body`` describes the pairs.
+        """
+        if self.told:
+            return ()
+        self.told = True
+        return tuple(
+            (index, age)
+            for age in reversed(range(self.plan.passes))
+            for index, group in enumerate(self.before)
+            if self.outcome is Outcome.NOTHING or group not in self.op.handle.members
+        )
 
 
 @released_attributes
@@ -101,7 +144,7 @@ class Gradients:
     ) -> None:
         self._fleet = fleet
         self._own_group = own
-        self._batch = batch
+        self.batch = batch
         self._waiting = waiting
         self._rates = rates
 
@@ -121,7 +164,7 @@ class Gradients:
         # Under batch_policy="constant", the buckets may carry the sum of this step's earlier
         # rounds.  These are the backward passes in that sum, and 1 for each parameter that has a
         # gradient in it.  A group that has just joined knows the passes, but has no sum or flags.
-        self.done = 0
+        self.carried_passes = 0
         self._carried_flags: list[int] = []
         # Calls of optimizer.step() since the newest completed round; None before the first one.
         self.updates: int | None = None
@@ -218,7 +261,7 @@ class Gradients:
         def make(rank: int, ranks: int) -> Work:
             bucket.pack(current.reduced)
             if last:
-                self._write_metadata(current, bucket.words)
+                self._write_metadata(current, bucket.metadata)
             if self._adds_carried_sum(current):
                 bucket.add_carried()
             data = memory(bucket.share)
@@ -237,7 +280,8 @@ class Gradients:
         """
         stayed = (m for m in self._fleet.members if self._fleet.stayed(m, current.since))
         holders = (member for member in stayed if member in current.before)
-        return bool(self.done and self._carried_flags) and next(holders, -1) == self._own_group
+        has_sum = bool(self.carried_passes and self._carried_flags)
+        return has_sum and next(holders, -1) == self._own_group
 
     def _write_metadata(self, current: Gathering, metadata: torch.Tensor) -> None:
         """Fill in this group's metadata, which the all-reduce sums over the groups.
@@ -248,7 +292,7 @@ class Gradients:
         flags = [int(parameter.grad is not None) for parameter in self._parameters]
         weight = current.plan.weight
         if self._adds_carried_sum(current):
-            weight += self.done
+            weight += self.carried_passes
             flags = [own + carried for own, carried in zip(flags, self._carried_flags, strict=True)]
         step = current.step % _MODULO
         metadata.copy_(torch.tensor([weight, step, current.ends, *self._update_checksum(), *flags]))
@@ -300,7 +344,7 @@ class Gradients:
         have the same sum and members, so they decide alike.  Raises SessionError if the metadata
         shows that the groups have diverged.
         """
-        metadata = map(int, self._buckets[-1].words.tolist())
+        metadata = map(int, self._buckets[-1].metadata.tolist())
         weight, step_sum, end_requests, checksum_count, checksum_sum, *flags = metadata
         members = current.op.handle.members
         current.ends = end_requests > 0
@@ -320,17 +364,17 @@ class Gradients:
             )
         self.updates = 0
 
-        outcome = self._batch.outcome(weight, lost=not {*current.before} <= {*members})
+        outcome = self.batch.outcome(weight, lost=not {*current.before} <= {*members})
         if outcome is not Outcome.AVERAGE:
             self._clear_gradients()
         if outcome is Outcome.MORE:
-            self.done = weight
+            self.carried_passes = weight
             self._carried_flags = [min(flag, 1) for flag in flags]
             for bucket in self._buckets:
                 bucket.carry()
             return outcome
 
-        self.done = 0
+        self.carried_passes = 0
         if outcome is Outcome.AVERAGE:
             first = 0  # the index in `flags` of the bucket's first parameter
             for bucket in self._buckets:

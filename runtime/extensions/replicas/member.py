@@ -5,6 +5,10 @@ sums.  An optimizer step has one round, except under ``batch_policy="constant"``
 rounds make up for a lost group.  A *loop body* is one iteration of the script's loop; with gradient
 accumulation, a round spans several.  The *members* of a round are the groups that are in its sum.
 A group that has failed is *lost*, whereas one that has stopped gracefully has *left*.
+
+The newest round is ``Gradients.current``.  It is *open* while its ``outcome`` is None.  When its
+last backward pass ends, the hooks wait for the sum and set the outcome: AVERAGE (the gradients are
+ready), NOTHING (the step is dropped) or MORE (the step needs another round).
 """
 
 from __future__ import annotations
@@ -14,7 +18,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
@@ -48,10 +52,18 @@ _FINAL_WAIT_S = 0.5
 
 Load = Callable[[bytes], tuple[tuple[StateTensor, ...], Mapping[str, Any]]]
 """Loads another group's encoded non-tensor state.  Returns the live tensors that are still to be
-filled, and a mapping that includes that group's :attr:`FleetMember.standing`."""
+filled, and a mapping that includes that group's :attr:`FleetMember.round_state`."""
 
 Describe = Callable[[], tuple[tuple[StateTensor, ...], bytes]]
 """Returns the state at this step boundary: its live tensors, and everything else as bytes."""
+
+
+class Sharding(NamedTuple):
+    """How a round's data is sharded: the arguments of ``DataPosition.shard_batches``."""
+
+    groups: int  # how many groups draw batches
+    position: int  # this group's index among them
+    quota: int  # how many batches are handed out at a time, over all groups
 
 
 @released_attributes
@@ -63,7 +75,7 @@ class FleetMember:
 
     1. :meth:`join`, once.
     2. For each loop body :meth:`begin`, then :meth:`before_update` if an optimizer steps, then
-       :meth:`end`.  The all-reduce needs no call: hooks run it inside ``backward()``
+       :meth:`end_loop_body`.  The all-reduce needs no call: hooks run it inside ``backward()``
        (``gradients.py``).
     3. :meth:`finish` if the run is complete, and :meth:`close` in any case.
 
@@ -117,7 +129,6 @@ class FleetMember:
         self._server = self._connection.server
         self._formation = self._connection.formation
 
-        self.batch = batch
         self._gradients = Gradients(
             self._fleet, place.group, batch, parameters, modules, waiting, rates
         )
@@ -149,7 +160,7 @@ class FleetMember:
             FleetLeftError: this group was removed or can't get the state, and has to restart.
         """
         own_step = step
-        self._server.came(own_step)
+        self._server.set_joining_step(own_step)
         with self._waiting():
             self._connection.enter(note)
 
@@ -173,12 +184,12 @@ class FleetMember:
                     # starting from it, should all donors die before the transfer is complete.
                     own_step = -1
                     self.state_intact = False
-                    self._server.came(own_step)
-                    tensors, standing = load(encoded)
+                    self._server.set_joining_step(own_step)
+                    tensors, round_state = load(encoded)
                     self.fetched_bytes = transfer.fetch(tensors)
                     self._connection.fetched_bytes += self.fetched_bytes
-                    self._members_at_join = tuple(standing["members"])
-                    self._gradients.done = standing["passes"]
+                    self._members_at_join = tuple(round_state["members"])
+                    self._gradients.carried_passes = round_state["passes"]
 
                 # Each rank has fetched on its own, so a failure may have left them disagreeing.
                 self._formation.require_equal("step", step if encoded is None else transfer.step)
@@ -200,12 +211,23 @@ class FleetMember:
     # ---- one step
 
     @property
+    def batch(self) -> Batch:
+        """The rule by which rounds are planned and their sums are used.  A trainer may set it."""
+        return self._gradients.batch
+
+    @batch.setter
+    def batch(self, batch: Batch) -> None:
+        self._gradients.batch = batch
+
+    @property
     def members(self) -> tuple[int, ...]:
         """The members of the newest completed round, in ring order."""
         current = self._gradients.current
         if current is None:
             return self._members_at_join
-        return current.before if current.outcome is None else current.op.handle.members
+        if current.outcome is None:  # the round is open, and knows its predecessor's members
+            return current.before
+        return current.op.handle.members
 
     @property
     def averaged(self) -> tuple[int, ...]:
@@ -226,21 +248,23 @@ class FleetMember:
     def accumulating(self) -> bool:
         """Whether the optimizer step needs more backward passes after this loop body's."""
         current = self._gradients.current
-        if current is None or current.outcome is None:
-            return current is not None and current.body + 1 < current.plan.passes
+        if current is None:
+            return False
+        if current.outcome is None:
+            return current.needs_another_loop_body()
         return current.outcome is Outcome.MORE
 
     @property
-    def standing(self) -> dict[str, Any]:
+    def round_state(self) -> dict[str, Any]:
         """What a joining group needs in order to plan the next round as the others do.
 
         That is :attr:`members`, and how many backward passes of the current optimizer step earlier
         rounds have summed.  Snapshots store it too.
         """
-        return {"members": list(self.members), "passes": self._gradients.done}
+        return {"members": list(self.members), "passes": self._gradients.carried_passes}
 
     @property
-    def ends(self) -> bool:
+    def end_requested(self) -> bool:
         """Whether the newest round is complete, and some group has asked in it to end the run."""
         current = self._gradients.current
         return current is not None and current.outcome is not None and current.ends
@@ -251,9 +275,7 @@ class FleetMember:
         current = self._gradients.current
         return current is not None and current.outcome is Outcome.NOTHING
 
-    def begin(
-        self, step: int, describe: Describe, *, ends: bool = False
-    ) -> tuple[int, int, int] | None:
+    def begin(self, step: int, describe: Describe, *, ends: bool = False) -> Sharding | None:
         """Open the next round unless one is open, and return how to shard the data for it.
 
         Call this before every loop body, before its batch is drawn.  It blocks while the
@@ -269,34 +291,35 @@ class FleetMember:
             ends: ask all groups to end the run after this round.
 
         Returns:
-            The arguments of ``DataPosition.shard_batches``: the number of groups that draw batches,
-            this group's index among them, and how many batches are handed out at a time.  None if
-            the open round goes on, so that the sharding stays as it is.
+            None if the open round goes on, so that the sharding stays as it is.
         """
         self.raise_if_lost()
         previous = self._gradients.current
         if previous is not None and previous.outcome is None:
-            previous.body = previous.passes
+            previous.begin_loop_body()
             return None
 
         with self._waiting():
             op = self._fleet.open(tag=0)
-        self._server.stand(op.op.number, step, *describe())
+        self._server.offer(op.op.number, step, *describe())
 
         members = self.members
         own_group = self._place.group
         view = previous.op.handle.view if previous is not None else self._fleet.view
         index = members.index(own_group) if own_group in members else None
-        passes_done = self._gradients.done
-        plan = self.batch.round(passes_done, len(members), index)
-        self._gradients.current = Gathering(op, step, plan, members, view, ends=ends)
-        # If the new round continues an optimizer step, remember who has left earlier in that step.
+        passes_done = self._gradients.carried_passes
+        batch = self._gradients.batch
+        plan = batch.round(passes_done, len(members), index)
+        current = Gathering(op, step, plan, members, view, ends=ends)
         if previous is not None and previous.outcome is Outcome.MORE:
-            self._gradients.current.gone = previous.gone | previous.left
+            current.continue_step(previous)
+        self._gradients.current = current
 
-        constant = self.batch.policy is BatchPolicy.CONSTANT
-        quota = self.batch.accumulate - passes_done if constant else len(members)
-        return len(members), index or 0, quota
+        # With a constant batch, the groups share the passes that the step still lacks.  Otherwise
+        # each group draws one batch at a time.
+        is_constant = batch.policy is BatchPolicy.CONSTANT
+        quota = batch.accumulate - passes_done if is_constant else len(members)
+        return Sharding(len(members), 0 if index is None else index, quota)
 
     def before_update(self, parameters: Iterable[torch.Tensor]) -> None:
         """Check that the gradients are averaged, and stop offering the state to joining groups.
@@ -329,7 +352,7 @@ class FleetMember:
         # The next round checks that all groups have made the same number of updates.
         self._gradients.updates = (self._gradients.updates or 0) + 1
         self._gradients.replays |= in_cuda_graph()
-        self._server.move()
+        self._server.withdraw()
 
     def take_departure(self) -> bool:
         """Return whether a group has left gracefully during this optimizer step.
@@ -338,10 +361,9 @@ class FleetMember:
         round can return True, so that a script with several optimizers reacts once.
         """
         current = self._gradients.current
-        if current is None or current.outcome is None or current.saw_off:
+        if current is None or current.outcome is None:
             return False
-        current.saw_off = True
-        return bool(current.gone | current.left)
+        return current.take_departure()
 
     def agree_to_stop(self, own: bool) -> bool:
         """Return whether this group stops before the update; ``own`` is this rank's opinion.
@@ -353,7 +375,7 @@ class FleetMember:
         assert current is not None
         return self._formation.first_value(f"stop{current.op.op.number}", str(own)) == str(True)
 
-    def end(self) -> tuple[tuple[int, int], ...]:
+    def end_loop_body(self) -> tuple[tuple[int, int], ...]:
         """End a loop body, and return the batches that were drawn but not trained on.
 
         Call this after every loop body.  Only the first call after a round's completion returns
@@ -362,17 +384,12 @@ class FleetMember:
         and the batch's age, where 0 is that group's newest.
         """
         current = self._gradients.current
-        if current is not None and current.outcome is None and current.passes == current.body:
-            current.skipped = True
-        if current is None or current.outcome is None or current.told:
+        if current is None:
             return ()
-        current.told = True
-        return tuple(
-            (index, age)
-            for age in reversed(range(current.plan.passes))
-            for index, group in enumerate(current.before)
-            if current.outcome is Outcome.NOTHING or group not in self.members
-        )
+        if current.outcome is None:
+            current.end_loop_body()
+            return ()
+        return current.take_unused_batches()
 
     def raise_if_lost(self) -> None:
         """Raise the error, if any, that a gradient hook has stored instead of raising it."""
@@ -418,7 +435,7 @@ class FleetMember:
         for _ in range(_FINAL_WAITS):
             self._fleet.wait_for_members(lost, _FINAL_WAIT_S)
             op = op or self._fleet.open(tag=0)
-            self._server.stand(op.op.number, step, *describe())
+            self._server.offer(op.op.number, step, *describe())
             self._fleet.add(op, _empty_all_reduce, last=True)
             self._final_members = self._fleet.members  # in case the wait raises
             op.handle.wait()

@@ -17,6 +17,7 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass
 
+from ftrain._compat.attributes import released_attributes
 from ftrain.checkpoint.device import StreamEvents, cuda_in_use, gpus_of, rank_gpu, use_in_thread
 from ftrain.checkpoint.tensors import StateTensor, storages_of
 from ftrain.comms.fleet.access import Access
@@ -44,19 +45,20 @@ class _Offer:
     snapshot: Snapshot | None = None  # the live tensors with their hashes, once `hasher` is done
 
 
+@released_attributes
 class Standing:
     """Serves this rank's state to the same-numbered ranks of joining groups.
 
-    ``FleetConnection`` owns it.  A rank calls :meth:`came` before it joins, and :meth:`settle` once
-    it has the fleet's state.  In each step it then calls :meth:`stand` to begin an offer, and
-    :meth:`move` to end it.  The state server's threads answer the requests.
+    ``FleetConnection`` owns it.  A rank calls :meth:`set_joining_step` before it joins, and
+    :meth:`settle` once it has the fleet's state.  In each step it then calls :meth:`offer` and
+    :meth:`withdraw`.  The state server's threads answer the requests.
     """
 
     def __init__(self, access: Access) -> None:
         self._changed = threading.Condition()  # guards the next five fields
         self._offer: _Offer | None = None
         self._newest_op = -1  # of any offer so far
-        self._joining_step = 0  # the argument of came()
+        self._joining_step = 0  # the argument of set_joining_step()
         self._settled = False  # this rank has the fleet's state
         self._closed = False
 
@@ -71,7 +73,7 @@ class Standing:
         """Bytes of tensors served so far."""
         return self._server.sent_bytes
 
-    def came(self, step: int) -> None:
+    def set_joining_step(self, step: int) -> None:
         """Set the step that this rank reports while it is joining; -1 if its state is incomplete.
 
         If all groups are joining, they compare these steps to choose the state to start from.
@@ -85,8 +87,8 @@ class Standing:
             self._settled = True
             self._changed.notify_all()
 
-    def stand(self, op: int, step: int, tensors: tuple[StateTensor, ...], small: bytes) -> None:
-        """Offer the state at a step boundary, until :meth:`move` or the next call.
+    def offer(self, op: int, step: int, tensors: tuple[StateTensor, ...], small: bytes) -> None:
+        """Offer the state at a step boundary, until :meth:`withdraw` or the next call.
 
         Args:
             op: the number of the collective that follows the boundary.
@@ -101,7 +103,7 @@ class Standing:
             self._newest_op = op
             self._changed.notify_all()
 
-    def move(self) -> None:
+    def withdraw(self) -> None:
         """Withdraw the offer.  Call this before an optimizer changes the parameters."""
         with self._changed:
             self._offer = None

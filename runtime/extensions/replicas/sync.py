@@ -78,10 +78,10 @@ class SyncStrategy(ReplicaStrategy):
     def state(self) -> dict[str, Any]:
         """Return the values that go into each snapshot, and to a joining group.
 
-        They are ``FleetMember.standing``, any early end of the run, and the state's history.
+        They are ``FleetMember.round_state``, any early end of the run, and the state's history.
         """
-        standing = self._member.standing if self._member is not None else {}
-        return standing | self._end_state() | self._history.state()
+        round_state = self._member.round_state if self._member is not None else {}
+        return round_state | self._end_state() | self._history.state()
 
     def join(self, saved: Mapping[str, Any]) -> None:
         """Join the fleet, and take its state unless the fleet starts from this group's.
@@ -186,14 +186,14 @@ class SyncStrategy(ReplicaStrategy):
         """Requeue the batches whose gradients were lost; return whether the loop body is a step."""
         counts_as_step = super().end_step()
         if self._member is not None:
-            unused_batches = self._member.end()
+            unused_batches = self._member.end_loop_body()
             if unused_batches:
                 self._run.data.give_back(unused_batches)
         return counts_as_step
 
     def at_boundary(self) -> None:
         """End the run if any group has asked for that in this step's average."""
-        if self._member is not None and self._member.ends:
+        if self._member is not None and self._member.end_requested:
             self._end_here()
 
     def finish(self) -> None:

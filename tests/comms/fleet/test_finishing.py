@@ -32,13 +32,13 @@ class Group:
         self._thread: threading.Thread | None = None
 
     def state(self) -> tuple[tuple[StateTensor, ...], bytes]:
-        small = json.dumps([self.step, self.member.standing]).encode()
+        small = json.dumps([self.step, self.member.round_state]).encode()
         return (StateTensor.whole("weight", self.weight.detach(), "all"),), small
 
     def come(self) -> None:
         def load(small: bytes) -> tuple[tuple[StateTensor, ...], dict[str, object]]:
-            self.step, standing = json.loads(small)
-            return self.state()[0], standing
+            self.step, round_state = json.loads(small)
+            return self.state()[0], round_state
 
         self.fetched = self.member.join(self.step, load, print)
         self.lease = self.member.begin(self.step, self.state)
@@ -116,12 +116,12 @@ def test_a_group_that_makes_one_average_fewer_takes_nothing_from_the_others() ->
 
         def train(group: Group) -> None:
             (group.weight.sum() * (1 + group.member._place.group)).backward()
-            group.member.end()
+            group.member.end_loop_body()
             group.finish()
 
         for group in made[:2]:
             group.begin(lambda group=group: train(group))  # type: ignore[misc]
-        made[2].member.end()
+        made[2].member.end_loop_body()
         made[2].finish()
         for group in made[:2]:
             group.wait()

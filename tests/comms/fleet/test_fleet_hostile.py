@@ -180,7 +180,7 @@ def test_wrong_frames_at_the_coordinator_and_the_ring(
 def test_wrong_frames_where_a_newcomer_gets_the_state(draw: tuple[int, int]) -> None:
     with closing(Standing(Access(Identity("run", "rank", 0, 1), SECRET))) as standing:
         standing.settle()
-        standing.stand(9, 5, (), b"small")
+        standing.offer(9, 5, (), b"small")
         with closing(Access(STRANGER, SECRET).connect(standing.address, 5)) as newcomer:
             newcomer.send(StateAsk("9"))
             answer = newcomer.receive()

@@ -41,7 +41,7 @@ def test_all_mean_the_same_by_a_lease_while_a_group_comes() -> None:
                 leases[group.step].append(lease[:2])
             time.sleep(0.3)  # forward
             group.weight.sum().backward()
-            group.member.end()
+            group.member.end_loop_body()
             counted[group.step].add(group.member.averaged)
             group.weight.grad = None
             group.step += 1

@@ -64,7 +64,7 @@ def members(count: int) -> Iterator[tuple[list[Standing], list[Place]]]:
 def stand(there: Sequence[Standing], states: Sequence[State], op: int = 7) -> None:
     for number, (one, state) in enumerate(zip(there, states, strict=True)):
         one.settle()
-        one.stand(op, 40, state, f"small of {number}".encode())
+        one.offer(op, 40, state, f"small of {number}".encode())
 
 
 def healing(places: Sequence[Place], op: int = 7) -> Healing:
@@ -114,7 +114,7 @@ def test_a_member_that_goes_on_gives_nothing_more() -> None:
         stand(there, states)
         one = healing(places)
         one.find(3, goes_on=lambda: True)
-        there[0].move()
+        there[0].withdraw()
         states[0][0].tensor.zero_()
         mine = state_of(2)
         one.fetch(mine)  # the other one is still there
@@ -138,7 +138,7 @@ def test_of_those_that_are_all_new_the_newest_that_is_whole_is_the_fleets() -> N
     def find(there: Sequence[int], mine: int) -> bytes | None:
         with members(len(there)) as (others, places):
             for one, step in zip(others, there, strict=True):
-                one.came(step)
+                one.set_joining_step(step)
             asked = iter((True, False))
             return healing(places).find(mine, goes_on=lambda: next(asked))
 

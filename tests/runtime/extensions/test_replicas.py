@@ -30,14 +30,14 @@ def test_buckets_hold_every_parameter_once_last_ones_first() -> None:
     held = [parameter for bucket in buckets for parameter in bucket.parameters]
     assert [id(parameter) for parameter in held] == [id(tensor) for tensor in reversed(tensors)]
     assert len(buckets) == 2
-    assert [bucket.words.numel() for bucket in buckets] == [0, 2 + 4]
+    assert [bucket.metadata.numel() for bucket in buckets] == [0, 2 + 4]
 
 
 def test_words_travel_in_a_bucket_of_their_own_where_the_last_one_is_of_half_precision() -> None:
     buckets = make_buckets(parameters(4, 4, dtype=torch.bfloat16), 2)
     assert [len(bucket.parameters) for bucket in buckets] == [2, 0]
     assert buckets[-1].flat.dtype is torch.float32
-    assert buckets[-1].words.numel() == 2 + 2
+    assert buckets[-1].metadata.numel() == 2 + 2
 
 
 def test_an_average_leaves_gradients_alone_until_it_is_known() -> None:

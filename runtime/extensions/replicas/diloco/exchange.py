@@ -110,7 +110,7 @@ class Exchanger:
         ``forming``: that round is the roll call of a new fleet, which waits for their transfers.
         """
         status = msgspec.json.encode((self.record, forming))
-        self.connection.server.stand(self._fleet.next_number(), self.record.count, (), status)
+        self.connection.server.offer(self._fleet.next_number(), self.record.count, (), status)
 
     def run(self, header: Header, ready: Callable[[int], bool] = lambda number: False) -> Record:
         """Run a whole exchange: :meth:`poll` until it is decided, and then :meth:`complete` it."""

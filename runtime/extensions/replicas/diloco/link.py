@@ -118,7 +118,7 @@ class DilocoLink:
         # If all groups are new, the one with the most exchanges wins, and then the highest step.
         # Having a roster adds 1, so that a state which has used DiLoCo beats one that has not.
         recency = step + (progress.record.count << 32) + bool(progress.roster)
-        connection.server.came(recency)
+        connection.server.set_joining_step(recency)
         connection.enter(note)
         connection.fleet.begin_round()
 

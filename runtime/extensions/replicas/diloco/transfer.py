@@ -170,7 +170,7 @@ class Joiner:
 
             record, forming = msgspec.json.decode(status, type=tuple[Record, bool])
             # This rank's outer state is about to be overwritten, so no fleet may start from it.
-            self._connection.server.came(-1)
+            self._connection.server.set_joining_step(-1)
             self._exchanger.record = record
             self._histories[record.count] = record.history
             return record, forming
