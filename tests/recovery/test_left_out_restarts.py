@@ -4,6 +4,7 @@ import pytest
 from test_diagnosis_rules import Job, receiving, stalled, waiting
 from test_rules_without_session import Script
 
+from ftrain.comms.protocol.messages import RankFailure
 from ftrain.configs.schema import DetectionConfig
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules
 from ftrain.recovery.protocol.would_have import WouldHave
@@ -83,6 +84,20 @@ def test_a_hang_that_lasts_is_told_once(states, more):
     assert len([one for one in job.verdicts if one.failures]) == 1
     [action] = job.rules.actions
     assert not action.went_on
+
+
+def test_unequal_counts_are_told_once_and_do_not_hide_a_later_deadlock():
+    job = watched(Session())
+    for _ in range(2):
+        finding = RankFailure(1, "desync", "2 collectives, other ranks 3", 0, step=job.step - 1)
+        job.report(1, findings=(finding,))
+        job.train(3)
+    job.stall(
+        300, receiving(0, 1, idle_s=1, step=job.step), receiving(1, 0, idle_s=1, step=job.step)
+    )
+    counts, deadlock = [one for one in job.verdicts if one.failures]
+    assert "another number of collectives" in counts.text
+    assert "deadlock" in deadlock.text
 
 
 def test_a_wait_that_is_only_reported_is_no_action():

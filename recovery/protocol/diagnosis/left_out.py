@@ -47,8 +47,8 @@ class LeftOutRestarts:
         self._newest_report: TelemetryReport | None = None
         # For the current hang: the left-out restart, its time, and the report that has led to it.
         self._open_hang: tuple[WouldHave, float, TelemetryReport] | None = None
-        # These were reported, and last although the job goes on, as unequal counts of collectives
-        # do.
+        # Syndromes that persist while training continues, such as unequal counts of collectives.
+        # Each is reported once.
         self._lasting_syndromes: set[Syndrome] = set()
 
     def receive(self, now_s: float, message: TelemetryReport | ProbeResult) -> Iterator[WouldHave]:
@@ -71,14 +71,16 @@ class LeftOutRestarts:
 
         It yields nothing for a repeat.  ``reports`` are the newest reports of all nodes.
         """
-        is_repeat = self._open_hang is not None or diagnosis.syndrome in self._lasting_syndromes
-        if is_repeat or self._newest_report is None:
+        # A deadlock has the same syndrome as unequal counts, but it names a stalled operation.
+        is_lasting = diagnosis.syndrome not in _HANGS and "operation" not in diagnosis.evidence
+        was_reported = is_lasting and diagnosis.syndrome in self._lasting_syndromes
+        if was_reported or self._open_hang is not None or self._newest_report is None:
             return
         setting = ""
         if diagnosis.syndrome in _HANGS:
             named = _TIMEOUT_KEY.search(diagnosis.text)
             setting = named[0] if named else "detection.hang_s"
-        else:
+        elif is_lasting:
             self._lasting_syndromes.add(diagnosis.syndrome)
 
         action = would_have(Action.RESTART, diagnosis, self._epoch)
