@@ -23,6 +23,7 @@ from ftrain.comms.protocol.diagnosis_messages import (
 from ftrain.comms.protocol.messages import EarlierHangs, RankFailure
 from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import DetectionConfig
+from ftrain.recovery.protocol.diagnosis.collective_counts import unequal_counts
 from ftrain.recovery.protocol.diagnosis.findings import Diagnosis, TimeLost
 from ftrain.recovery.protocol.diagnosis.links import delay_matrix, locate, probe_peers
 from ftrain.recovery.protocol.diagnosis.rules import DiagnosisRules, Send, TimeSteps
@@ -869,3 +870,18 @@ def test_a_rank_that_notices_a_slowdown_alone_has_the_others_time_their_steps(in
         assert job.orders == []
         job.report(1, steps=(StepTimes(1, step, 1, 0, 0.1, 0.1, in_slowdown=in_slowdown),))
     assert len(job.orders) == in_slowdown
+
+
+@pytest.mark.parametrize(
+    ("counts", "how", "numbers"),
+    [
+        ([9, 10, 10, 9, 10], "fewer", "9"),
+        ([12, 10, 10, 11], "more", "11 or 12"),
+        ([9, 10, 10, 11], "fewer or more", "9 or 11"),
+    ],
+)
+def test_a_verdict_on_unequal_counts_is_true_of_every_suspect(counts, how, numbers):
+    verdict = unequal_counts(dict(enumerate(counts)), 4, 5, dict.fromkeys(range(5), 0))
+    assert verdict.ranks == (0, 3)
+    assert f"called {how} collectives than" in verdict.text
+    assert f"({numbers} collectives up to step 5, not 10)" in verdict.text

@@ -47,9 +47,13 @@ def unequal_counts(
     when = f"in step {step}"
     if equal_at != step:
         when = f"{when} or earlier" if equal_at is None else f"in steps {equal_at} to {step}"
+
+    odd_counts = sorted({counts[rank] for rank in ranks})
+    how = " or ".join(dict.fromkeys("fewer" if n < usual else "more" for n in odd_counts))
+    numbers = " or ".join(map(str, odd_counts))
     text = (
-        f"{name_ranks(ranks, node_of)} called {'fewer' if own < usual else 'more'} collectives "
-        f"than the other ranks {when} ({own} collectives up to step {boundary}, not {usual})"
+        f"{name_ranks(ranks, node_of)} called {how} collectives than the other ranks {when} "
+        f"({numbers} collectives up to step {boundary}, not {usual})"
     )
     return Diagnosis(
         syndrome=Syndrome.MISMATCH,
