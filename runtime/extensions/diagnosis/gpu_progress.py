@@ -75,7 +75,9 @@ class GpuProgress:
         self._newest_passed: Mark | None = None  # in the steps' stream
         # The phases that the host has left and the GPU may not have, each with its last mark.
         self._phases: deque[tuple[Mark, Phase]] = deque()
-        self._opaque_streams: set[device.Stream] = set()  # their newest passed mark is opaque
+        # Each stream's newest passed mark.  A hook sets `opaque` only after it has recorded the
+        # mark, by when the GPU may have passed it.  So that flag is read at each `publish`.
+        self._newest_by_stream: dict[device.Stream, Mark] = {}
         self._since_ns = 0  # when the GPU last made progress, or got work after having none
         self._published_ns = time.monotonic_ns()
 
@@ -179,7 +181,8 @@ class GpuProgress:
             stalled_ns = now_ns - self._since_ns if self._has_work() else 0
             is_stale = 0 < self._query_began_ns < now_ns - _STALE_NS
             # An opaque GPU may be waiting for other ranks unseen, so the rules don't call it stuck.
-            is_opaque = CAPTURES.has_collectives or is_stale or bool(self._opaque_streams)
+            in_opaque_wait = any(mark.opaque for mark in self._newest_by_stream.values())
+            is_opaque = CAPTURES.has_collectives or is_stale or in_opaque_wait
             page[Word.GPU_OPAQUE] = is_opaque
             # The word holds the GPU's phase plus 1, or 0 if the GPU is in the host's phase.
             page[Word.GPU_PHASE] = self._phases[0][1] + 1 if self._phases else 0
@@ -196,6 +199,7 @@ class GpuProgress:
             self._probing = False
             self.count_collectives = None
             self._newest_passed = None
+            self._newest_by_stream.clear()
             self._unpassed.clear()
             self._phases.clear()
         self.publish()
@@ -247,10 +251,7 @@ class GpuProgress:
             remaining = self._unpassed.pop(stream, [])[len(marks) :]
             if remaining:
                 self._unpassed[stream] = remaining
-            if marks[-1].opaque:
-                self._opaque_streams.add(stream)
-            else:
-                self._opaque_streams.discard(stream)
+            self._newest_by_stream[stream] = marks[-1]
             self._since_ns = time.monotonic_ns()
             self._page[Word.GPU_EVENTS_PASSED] += len(marks)
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import torch
 
 from ftrain.comms.monitoring.rank_tables import RankTables
-from ftrain.comms.monitoring.telemetry import TelemetryPage
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase, Where
 from ftrain.runtime.extensions.diagnosis.all_to_all import AllToAllLoad
 from ftrain.runtime.extensions.diagnosis.gpu_progress import GpuProgress, Mark
@@ -41,6 +41,20 @@ def test_a_timed_wait_still_shows_in_the_stack():
     barrier.__code__ = barrier.__code__.replace(co_filename="/torch/distributed/c10d.py")
     assert locate(barrier())[0] is Where.COLLECTIVE
     assert locate(wait())[0] is Where.USER
+
+
+def test_a_mark_counts_as_opaque_even_if_the_gpu_passed_it_before_the_hook_said_so():
+    page = TelemetryPage(-1)
+    progress = GpuProgress(page)
+    progress._thread = object()  # a GPU is in use
+    wait, after = Mark(None, "stream"), Mark(None, "stream")
+    progress._note_passed("stream", [wait])
+    wait.opaque = True
+    progress.publish()
+    assert page[Word.GPU_OPAQUE]
+    progress._note_passed("stream", [after])
+    progress.publish()
+    assert not page[Word.GPU_OPAQUE]
 
 
 class SteadyGpu(GpuProgress):
