@@ -23,8 +23,8 @@ One capture of state on a GPU:
    tensors in host memory.  It enqueues checksums of the other tensors (``checksums.py``), wakes the
    capture thread, and returns to the script.
 3. During forward and backward, the capture thread enqueues the copies of the parameters and the
-   optimizer state (``chunk_copier.py``, ``copying.py``, ``gpu_streams.py``).  Once the data of step
-   2 are in the slot, it writes the image's header.
+   optimizer state (``chunk_copier.py``, ``copying.py``, ``gpu_streams.py``).  Once the copies
+   that were made at the boundary are in the slot, it writes the image's header.
 4. Before the update, the training thread waits until those copies are enqueued, and makes its
    stream wait until they are complete (``engine.py``).
 5. As each chunk arrives, a thread compares it with its checksums, hashes it, scans it for NaNs, and

@@ -42,8 +42,10 @@ class Slots(Protocol):
     """The memory that images are written to: the snapshot manager's, or this process's own.
 
     ``snapshot/client.py`` implements the former, and ``runtime/step/backends/rank_file.py`` the
-    latter.  After :meth:`reserve`, the engine calls :meth:`begin`, :meth:`begun` and :meth:`sealed`
-    for each snapshot.  It omits the remaining calls if it abandons the snapshot.
+    latter.  After :meth:`reserve`, the engine calls :meth:`begin`, :meth:`enter`, :meth:`begun` and
+    :meth:`sealed` for each snapshot, from the training thread and then from the capture thread.  It
+    omits the remaining calls if it abandons the snapshot.  The :class:`SlotPreparer`'s thread calls
+    :meth:`enter_more` concurrently with all of these.
     """
 
     denied: str  # why ``begin`` last returned None
@@ -55,7 +57,7 @@ class Slots(Protocol):
         """Return a writable slot for ``version``, or None with the reason in :attr:`denied`.
 
         The training thread calls this at the boundary.  ``wait_s`` says how long to wait for a
-        snapshot that must not be skipped.
+        snapshot that must not be skipped; None means that it may be.
         """
 
     def enter(self) -> None:

@@ -16,7 +16,8 @@ One round:
 5. The leader opens the next round for the first snapshot that is a parity interval newer.
 
 A node that can't take part, for example because it has overwritten the snapshot, sends
-:class:`Unable`.  The leader then *abandons* the round, and continues with step 5.
+:class:`Unable`.  The leader then *abandons* the round, and opens one for the next
+snapshot that commits, without waiting for the interval.
 
 Messages are repeated until they have had their effect, so any may be lost.  Round numbers only
 grow, so any may arrive late or twice.  If a snapshot manager dies during a round:

@@ -36,7 +36,10 @@ class RescueInventory:
 
 @dataclass(frozen=True, slots=True)
 class RescueResult:
-    """The outcome of a rescue.  A manager that has received it answers later requests with it."""
+    """The outcome of a rescue.  A manager that has received it answers later requests with it.
+
+    A manager also sends it as a refusal, if the job has gone on to a newer generation.
+    """
 
     saved: bool  # a checkpoint was written, or one that is as new existed already
     text: str  # the outcome, worded for the user

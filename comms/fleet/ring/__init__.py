@@ -1,8 +1,8 @@
 """The ring that carries a fleet's collectives over shared memory or TCP, and can be aborted.
 
 This folder executes the algorithm of ``comms/fleet/protocol/ring/ring.py``, inside each rank's
-process. Read ``ring.py`` first. ``comms/fleet/__init__.py`` is the map of the whole system, and
-``docs/design/fleet.md`` says why it is correct.
+process. Read this folder's ``ring.py`` first. ``comms/fleet/__init__.py`` is the map of the whole
+system, and ``docs/design/fleet.md`` says why it is correct.
 
 In this folder, a *rank* is a position in one ring, and a *lane* is the transport of the link to one
 neighbour. (Elsewhere in the fleet, a lane is the same-numbered ranks of all replica groups.)
@@ -23,7 +23,7 @@ One chunk of an all-reduce:
 
 When a rank dies:
 
-1. Its kernel closes its connections. No forked child keeps them open (``lanes.py``).
+1. The system closes its connections. No forked child keeps them open (``lanes.py``).
 2. Its right neighbour's incoming lane raises PeerLostError. That rank's ring thread shuts both of
    its lanes, so the failure travels round the ring, and each rank reports it to its ``Fleet``.
    Lanes have no timeouts. A hung rank or a silent link is found by the fleet instead, from

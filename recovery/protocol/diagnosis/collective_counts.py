@@ -26,7 +26,10 @@ _OPEN_STEPS_MAX = 256  # boundaries that are kept while some node's counts for t
 
 
 def deviating(counts: Mapping[int, int]) -> tuple[tuple[int, ...], int]:
-    """Return the ranks that lack the most common count, and that count (the higher in a tie)."""
+    """Return the ranks that lack the most common count, and that count.
+
+    In a tie the higher count wins, so between two ranks the one that has made fewer calls is named.
+    """
     votes = Counter(counts.values())
     usual = max(votes, key=lambda count: (votes[count], count))
     return tuple(sorted(rank for rank, count in counts.items() if count != usual)), usual

@@ -38,7 +38,7 @@ class Delay:
     in_loading: bool  # more than half of the delay was in data loading
     weight: int  # the number of steps that this one stands for
     began_s: float  # the sum of the earlier timed steps' lengths
-    steps_before: int = 0  # the number of earlier timed steps
+    steps_before: int = 0  # the number of earlier steps, with each timed one at its weight
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +142,7 @@ class DelayTest:
             # One long pause is no proof, so a delay counts for at most twice the newest.
             lost_s += min(delay.delay_s, 2 * newest.delay_s) * delay.weight
             is_costly = lost_s > self._margin * (duration_s - lost_s)
+            # With more ranks, one of them is more likely to reach the score by chance.
             is_significant = score >= _VERDICT_SCORE + math.log(ranks / 2)
             if is_costly and duration_s >= _DURATION_S and is_significant:
                 return Pattern(own_delays[::-1], duration_s)
@@ -151,7 +152,8 @@ class DelayTest:
 def _may_be_scheduled(pattern: Pattern) -> bool:
     """Whether the delays look like a first rank's duties, such as logging or saving.
 
-    They do if they are rare, or if they are periodic and outside data loading.
+    They do if they are rare, or if they are periodic and outside data loading.  If short steps are
+    thinned out, all delays look so.  A duty in every timed step can't be told from slowness then.
     """
     gaps = sorted(pattern.gaps)
     if len(gaps) < _FIRST_RANK_SHARE * sum(gaps):

@@ -2,10 +2,12 @@
 
 The host may be far ahead of its GPU, so its own position says little about a hang.  The training
 thread therefore records *marks*, which are CUDA events, and this module tracks which of them the
-GPU has *passed*.  The GPU is *stalled* while it has marks ahead of it, and passes none.
+GPU has *passed*.  The GPU is *stalled* while it has marks ahead of it, and passes none.  It is
+*opaque* while we can't tell whether it is stuck or waits for other ranks.
 
-A thread of its own makes the queries, without the GIL and in relaxed capture mode, so neither a
-driver that blocks them nor a graph capture affects the training thread or the heartbeat.
+A thread of its own makes the queries.  It releases the GIL during each driver call, and is in
+relaxed capture mode.  So neither a driver that blocks a query nor a graph capture affects the
+training thread or the heartbeat.
 """
 
 from __future__ import annotations
@@ -54,8 +56,8 @@ class GpuProgress:
     """Records marks, and publishes in the telemetry ``page`` whether the GPU passes them.
 
     The training thread and autograd's threads call :meth:`mark`, the query thread updates the
-    marks, and the heartbeat thread calls :meth:`publish`.  No CUDA call is made under the lock, and
-    none at all in a rank that uses no GPU.
+    marks, and the heartbeat thread calls :meth:`publish`.  Any thread may ask where the GPU stands.
+    No CUDA call is made under the lock, and none at all in a rank that uses no GPU.
     """
 
     def __init__(self, page: TelemetryPage) -> None:

@@ -44,7 +44,8 @@ class Leader:
     def decide(self, call: Callable[[], _T], kind: Any) -> _T:
         """Run ``call`` on rank 0, and return its result or raise its error on every rank.
 
-        ``kind`` is the result's type, by which msgspec decodes it.  The other ranks wait without a
+        ``kind`` is the result's type, by which msgspec decodes it.  Of an error, the other ranks
+        get only the text and the first matching class in ``_RELAYED``.  They wait without a
         timeout.  If rank 0 dies, or fails with an error that is not relayed, the launcher ends
         them.
         """

@@ -122,6 +122,7 @@ def decide(
 
     gain = better_rate / current_rate - 1 if math.isfinite(current_rate) else 0.0
     summary = f"the slowest link would be {gain:+.0%} at {better_rate / 1e6:,.1f} MB/s"
+    # Without any gain, as in a ring of one member, the order stays even if `gain_min` is 0.
     if better_rate >= current_rate * (1 + gain_min) and gain:
         return Decision(True, summary)
     return Decision(False, f"{summary}, and {gain_min:+.0%} is worth a change")

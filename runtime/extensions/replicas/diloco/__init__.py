@@ -21,7 +21,7 @@ eager update                    *Preview*: ``OuterState.write_preview``, with ``
 One outer round, for one fragment (plain DiLoCo has a single fragment and no overlap):
 
 1. At the step boundary that ``protocol/schedule.py`` gives, ``strategy.py`` starts an exchange.
-   ``outer.py`` computes the contribution: outer weights minus local weights, times the weight.
+   ``outer.py`` computes the contribution: the pseudo-gradient, times the group's weight.
 2. ``link.py`` runs the exchange in a background thread, while training goes on for the overlap.
 3. ``exchange.py`` all-gathers a ``Header`` from each group, checks that all have the same outer
    weights, and sums the contributions.

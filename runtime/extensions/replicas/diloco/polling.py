@@ -63,6 +63,7 @@ class Poller:
                 return self._missed.popleft()
             if self._attendance.standing_in and stops():
                 return False
+            # If the thread has failed, the `submit` that follows delivers its error.
             return self._attendance.claim()
 
     def submit(self, header: Header) -> Future[Record]:
@@ -71,6 +72,8 @@ class Poller:
         Returns a future for the record, or for the error that has ended the thread.
         """
         with self._changed:
+            # A roll call comes without a claim, so a poll that was answered with LATE may still be
+            # running.  Its outcome has to be recorded first.
             self._changed.wait_for(lambda: self._error or not self._attendance.standing_in)
             self._result = Future()
             self._next_poll_s = 0.0  # at once
