@@ -73,7 +73,7 @@ NEEDED_BY = {
     "staging copy_all StreamEvents": s.staged_gradient_has_arrived,
     "staging copy_all synchronize": s.staged_gradient_has_arrived,
     "standing _read synchronize": s.transfer_follows_the_donors_kernels,
-    "standing stand StreamEvents": s.transfer_follows_the_donors_kernels,
+    "standing offer StreamEvents": s.transfer_follows_the_donors_kernels,
 }
 # DeepSpeed's checkpoint engine relies on some of the same calls.
 _EAGER = "chunk_copier copy_eagerly"
