@@ -17,6 +17,7 @@ import torch
 
 from ftrain._compat import moved_names
 from ftrain.comms.errors import RestoreError, RunDirectoryError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.runtime.base.patching.catalog import DEEPSPEED_PEERS, DEEPSPEED_SAVES, check
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.deepspeed import tags
@@ -159,7 +160,7 @@ def export(save_dir: str | Path, tag: str, target: str | Path) -> None:
     """
     files = _files(Path(save_dir), tag)
     folder = Path(target) / tag
-    if folder.exists():
+    if strict_path.exists(folder):
         raise RunDirectoryError(
             f"{folder} exists already: export into a new directory, nothing is overwritten"
         )

@@ -16,6 +16,7 @@ from pathlib import Path
 from ftrain.checkpoint.file_io.files import NewFile, sync_folder
 from ftrain.checkpoint.file_io.read_errors import retrying
 from ftrain.comms.errors import FtrainError, RunDirectoryError
+from ftrain.comms.files import strict_path
 from ftrain.comms.host.file_size_limit import advice_for
 
 CLAIM_SUFFIX = ".claim"
@@ -108,7 +109,7 @@ def _name_once(fresh: Path, path: Path) -> None:
     if rename and not rename(_AT_FDCWD, bytes(fresh), _AT_FDCWD, bytes(path), _RENAME_NOREPLACE):
         return
     # Not atomic, but each name has one legitimate writer: that of its generation.
-    if path.exists():
+    if strict_path.exists(path):
         raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
     os.replace(fresh, path)
 
@@ -147,7 +148,7 @@ def try_operations(parent: Path) -> None:
 
 def make_folders(folder: Path) -> None:
     """Create a folder and its parents so that they survive a power cut; never a lost claim."""
-    if folder.is_dir():
+    if strict_path.is_dir(folder):
         return
     if folder.name == ".." and folder.parent.suffix == CLAIM_SUFFIX:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(folder.parent))

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from ftrain.comms.errors import CorruptionError, RunDirectoryError
+from ftrain.comms.files import strict_path
 from ftrain.comms.host.process import NO_DESCRIPTOR
 
 _T = TypeVar("_T")
@@ -70,7 +71,7 @@ def unreadable(path: Path, error: OSError) -> CorruptionError | RunDirectoryErro
 def exists(path: Path) -> bool:
     """Whether it is there; raises as :func:`unreadable` says if the file system can't tell."""
     try:
-        return retrying(path, path.exists)
+        return retrying(path, lambda: strict_path.exists(path))
     except OSError as error:
         raise unreadable(path, error) from None
 

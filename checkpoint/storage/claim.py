@@ -15,6 +15,7 @@ from pathlib import Path
 
 from ftrain.checkpoint.file_io.directory import CLAIM_SUFFIX, explained, make_folders, names_in
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.files import strict_path
 
 POLL_S = 0.1
 DECISION_S_MAX = 20.0  # for the job to decide what a missing claim means
@@ -43,7 +44,7 @@ class Claim:
 
     def exists(self) -> bool:
         """Whether the claim exists; raises OSError if the file system can't tell."""
-        return self.folder.exists()
+        return strict_path.exists(self.folder)
 
     def others(self) -> list[str]:
         """The names of the other claims in the directory; raises OSError."""

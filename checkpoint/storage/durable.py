@@ -84,6 +84,7 @@ from ftrain.checkpoint.storage.listing import (
 from ftrain.checkpoint.storage.sweep import remove_checkpoints, remove_unpublished, sweep_directory
 from ftrain.checkpoint.storage.versions import Files, Survey, find_version
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, StateError
+from ftrain.comms.files import strict_path
 from ftrain.comms.protocol.messages import LostStage, VersionId
 
 if TYPE_CHECKING:
@@ -322,7 +323,7 @@ class DurableStore:
         manifest = _new_manifest(fence, version, run_id, topology, world_size, files, extra)
         path = manifest_path(self._folder(fence, version.step))
         DurableVersion(path, manifest).check()
-        if path.exists():
+        if strict_path.exists(path):
             _require_the_same(path, manifest)
         return self._publish(root, manifest, self._heads(fence, version, world_size))
 
@@ -407,7 +408,7 @@ class DurableStore:
 
     def write_progress(self, step: int) -> int:
         """A number that changes while others write the files of ``step``; raises OSError."""
-        files = islice(self.directory.glob(f"*/{step}/*.*"), _FILES_WATCHED)
+        files = islice(strict_path.glob(self.directory, f"*/{step}/*.*"), _FILES_WATCHED)
         return sum(one.stat().st_mtime_ns for one in files)
 
     def stated(self, where: str) -> DurableVersion:
@@ -555,12 +556,12 @@ class DurableStore:
     def _why_nothing(self) -> str:
         """Why nobody can have put a version there; empty: it may be."""
         inside = self.directory / "checkpoints"
-        if inside.is_dir():
+        if strict_path.is_dir(inside):
             return f"it is a run's directory, whose checkpoints are in {inside}"
-        return "" if self.directory.is_dir() else "there is no such directory"
+        return "" if strict_path.is_dir(self.directory) else "there is no such directory"
 
     def _has_begun(self, fence: int) -> bool:
-        return (self.directory / str(fence) / FENCE_NAME).is_file()
+        return strict_path.is_file(self.directory / str(fence) / FENCE_NAME)
 
     def _heads(self, fence: int, version: VersionId, world_size: int) -> list[FileHead]:
         read = partial(self._head, fence, version)
@@ -626,7 +627,7 @@ def _require_the_same(path: Path, manifest: Manifest) -> None:
 
 def _refuse_published(folder: Path) -> None:
     manifest = manifest_path(folder)
-    if manifest.exists():
+    if strict_path.exists(manifest):
         raise StateError(f"{manifest} is published already: its files are never written again")
 
 

@@ -35,6 +35,7 @@ from ftrain.checkpoint.storage.listing import (
 from ftrain.checkpoint.storage.sweep import remove_checkpoints, remove_unpublished
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError, RunDirectoryError
+from ftrain.comms.files import strict_path
 
 _T = TypeVar("_T")
 # See runtime/integrations/trainer_files.py.
@@ -93,7 +94,7 @@ class Expendable:
         for file in files or [self.path]:
             with suppress(OSError):
                 status = file.lstat()
-                total += status.st_size if status.st_nlink == 1 and file.is_file() else 0
+                total += status.st_size if status.st_nlink == 1 and strict_path.is_file(file) else 0
         return total
 
 
@@ -231,7 +232,7 @@ class RoomMaker:
             )
             for fence, folder in numbered(self._directory, "")
             for step, path in numbered(folder, "")
-            if fence < granted and not manifest_path(path).exists()
+            if fence < granted and not strict_path.exists(manifest_path(path))
         ]
 
     def _delete_unpublished(self, through: VersionKey) -> bool:
@@ -248,7 +249,9 @@ class RoomMaker:
         # Since the marker, it may have been pinned, or the newer ones may have been lost or marked.
         survey = survey_directory(self._directory)
         older = {version.key for version in survey.versions[1:]} - survey.before_overflows
-        if key in list_pinned(self._directory) or (key not in older and manifest.exists()):
+        if key in list_pinned(self._directory):
+            return False
+        if key not in older and strict_path.exists(manifest):
             return False
         remove_checkpoints(self._directory, [manifest])  # or finishes another writer's deletion
         return True
@@ -295,7 +298,7 @@ def _delete_whole(path: Path) -> bool:
     """Rename first, so that a restore never brings back a part of a checkpoint."""
     doomed = path.with_name(path.name + DELETING)
     with suppress(FileNotFoundError):  # another writer was faster
-        if path.is_dir() and not path.is_symlink():
+        if strict_path.is_dir(path) and not strict_path.is_symlink(path):
             path.rename(doomed)
         else:
             path.unlink()

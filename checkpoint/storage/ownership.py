@@ -13,6 +13,7 @@ from pathlib import Path
 from ftrain.checkpoint.file_io.directory import explained
 from ftrain.checkpoint.storage.claim import POLL_S, Claim
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.files import strict_path
 
 CHECK_EVERY_S = 1.0
 MISSING_S = 5.0  # for which a claim must stay missing, unless another job's is there
@@ -58,7 +59,7 @@ class _Watch:
 
     def is_on_device(self, path: Path) -> bool:
         """Whether ``path`` is, or would be, on the file system that had the claim."""
-        nearest = next(one for one in (path, *path.parents) if one.exists())
+        nearest = next(one for one in (path, *path.parents) if strict_path.exists(one))
         return self.device in (None, nearest.stat().st_dev)
 
 

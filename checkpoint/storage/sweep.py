@@ -30,6 +30,7 @@ from ftrain.checkpoint.storage.listing import (
 )
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import CorruptionError, StateError
+from ftrain.comms.files import strict_path
 from ftrain.comms.protocol.messages import VersionId
 
 _NEW_RECORD = re.compile(r"(\d{1,19}|fence)\.(?:json|pin)\.\d+\.new")
@@ -88,7 +89,7 @@ def remove_unpublished(directory: Path, through: VersionKey) -> None:
         _sync_records(directory)
         for fence, folder in numbered(directory, ""):
             for step, files in numbered(folder, ""):
-                if (fence, step) <= through and not manifest_path(files).exists():
+                if (fence, step) <= through and not strict_path.exists(manifest_path(files)):
                     remove_matching(files, SEGMENT_NAMES.fullmatch)
                     remove_empty(files)
 
@@ -108,7 +109,7 @@ def _sweep_leftovers(
     removed: list[Path] = []
     newest = max([(survey.granted, 0), *(version.key for version in survey.versions)])
     for step, files in numbered(folder, ""):
-        if manifest_path(files).exists():
+        if strict_path.exists(manifest_path(files)):
             removed += remove_matching(files, NEW_SEGMENT_NAMES.fullmatch)
         elif (fence, step) < newest and (fence, step) not in keep:
             removed += remove_matching(files, SEGMENT_NAMES.fullmatch)

@@ -15,6 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from uuid import uuid4
 
+from ftrain.comms.files import strict_path
+
 _PREFIX = ".ftrain-saving-"
 _UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP)
 _REFUSED = (errno.EBUSY, errno.EXDEV, errno.EPERM, *_UNSUPPORTED)
@@ -43,7 +45,7 @@ def replacing(path: str, run_dir: str) -> Iterator[str]:
             _remove(folder, link)
             yield path
             return
-        mode = target.stat().st_mode if target.exists() else None
+        mode = target.stat().st_mode if strict_path.exists(target) else None
         _targets[str(temporary)] = target
         yield str(temporary)
         _move(temporary, target, mode)
@@ -60,7 +62,7 @@ def replaced_by(temporary: str) -> Path | None:
 def remove_unfinished(run_dir: str | Path) -> None:
     """While no rank runs: remove what killed ones were writing."""
     with suppress(OSError):
-        for link in Path(run_dir, "state").glob(f"{_PREFIX}*"):
+        for link in strict_path.glob(Path(run_dir, "state"), f"{_PREFIX}*"):
             if (folder := link.readlink()).name == link.name:
                 _remove(folder, link)
 

@@ -8,5 +8,6 @@ stall for longer than a lease. Checkpoint files have their own code, in ``checkp
 - ``handoff.py``: files that save time for restarts, spares and replacement nodes.
 - ``run_files.py``: creates a run directory, which Git ignores.
 - ``paths.py``: refuses text that is not meant as a local path, such as a URI.
+- ``strict_path.py``: looks up paths, and raises if the file system can't tell what is there.
 - ``disk_faults.py``: makes a job's disk slow, full or failing, for ``recovery/injection/``.
 """

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from ftrain.comms.clock import Clock, SystemClock
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import FileQueue
 
@@ -146,7 +147,7 @@ class EventLog:
 
 def read_events(path: str | os.PathLike[str]) -> Iterator[dict[str, Any]]:
     """The events of a file, oldest first; torn lines are passed over, a missing file is empty."""
-    if not Path(path).exists():
+    if not strict_path.exists(Path(path)):
         return
     with Path(path).open("rb") as file:
         for line in file:

@@ -28,6 +28,7 @@ from ftrain.comms.errors import (
     RemoteProtocolError,
     RunDirectoryError,
 )
+from ftrain.comms.files import strict_path
 from ftrain.comms.host.syscalls import memfd_create
 
 PACKET_BYTES_MAX = 100_000
@@ -179,7 +180,7 @@ def listen_local(path: str | os.PathLike[str]) -> socket.socket:
     try:
         os.fchmod(listener.fileno(), 0o600)  # before bind: there is no moment with a wider mode
         is_file = not str(path).startswith(_ABSTRACT)
-        if is_file and path.exists() and stat.S_ISSOCK(path.stat().st_mode):
+        if is_file and strict_path.exists(path) and stat.S_ISSOCK(path.stat().st_mode):
             path.unlink()
         with _ShortPath(path) as short:
             listener.bind(short)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ftrain.comms.errors import RunDirectoryError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.launch.cli.newest_run import require_run_dir
 from ftrain.launch.common.run_files.bad_hosts import (
     bad_hosts_file,
@@ -29,7 +30,7 @@ def clear_host_command(tokens: Sequence[str]) -> int:
     require_run_dir(found.run_dir)
     run_dir = Path(found.run_dir)
     directories = group_directories(run_dir) or [run_dir]
-    if not any((one / "state").is_dir() for one in directories):
+    if not any(strict_path.is_dir(one / "state") for one in directories):
         raise RunDirectoryError(f"{run_dir} holds no run: give the launch's --run-dir")
     now_s = time.time()
     files = [read_bad_hosts(directory, _refuse) for directory in directories]

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from ftrain.comms.errors import UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.job import read_job
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import DetectionConfig
@@ -58,7 +59,7 @@ def diagnose_command(tokens: Sequence[str]) -> int:
             for group, one in verdicts
         ]
         print(json.dumps(rows, indent=2))
-    elif not any((job / TELEMETRY_FILE).exists() for job in jobs):
+    elif not any(strict_path.exists(job / TELEMETRY_FILE) for job in jobs):
         print(f"{root} has no telemetry: it needs a Session, two ranks and detection.diagnosis")
     elif not verdicts:
         print("no hung, slow or corrupt rank or link was found")

@@ -12,6 +12,7 @@ from contextlib import redirect_stderr
 from pathlib import Path
 
 from ftrain.comms.errors import UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.paths import require_local_path
 from ftrain.launch.cli.newest_run import RUN_DIR_HELP, given_or_newest
 from ftrain.launch.reporting.anonymous import anonymous_text
@@ -66,7 +67,7 @@ def report_command(tokens: Sequence[str]) -> int:
     }
     if "html" in targets and targets["html"] == targets.get("trace"):
         raise UsageError(f"--html and --trace both name {targets['html']}: choose two files")
-    if (run_dir / RESULT_FILE).is_file():
+    if strict_path.is_file(run_dir / RESULT_FILE):
         return _report_exploration(run_dir, targets, as_json=found.json)
     if not targets and not found.json:
         return show_report(found.run_dir)
@@ -90,7 +91,7 @@ def _report_anonymously(given: str | None, formats: Sequence[str]) -> int:
         )
     with redirect_stderr(io.StringIO()):  # the default's name has that of the script
         run_dir = Path(given_or_newest(given))
-    if (run_dir / RESULT_FILE).is_file():
+    if strict_path.is_file(run_dir / RESULT_FILE):
         raise _needs_a_run("anonymous", run_dir)
     print(anonymous_text(run_dir))
     return 0
@@ -121,7 +122,7 @@ def _target(flag: str, value: str, run_dir: Path) -> Path:
     """Check an output path before the run is read, which can take a while."""
     require_local_path(f"--{flag}", value, "copy the result there afterwards")
     path, directory = Path(os.path.expanduser(value)), _FORMATS[flag][1] == "DIR"
-    if not value or (os.path.exists(path) and path.is_dir() != directory):
+    if not value or (os.path.exists(path) and strict_path.is_dir(path) != directory):
         kind = "directory" if directory else "file"
         raise UsageError(f"--{flag} needs the path of a {kind}, and '{value}' is not one")
     if os.path.isfile(path) and path.resolve().is_relative_to(run_dir.resolve()):

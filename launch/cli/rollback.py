@@ -19,6 +19,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lock import hold, hold_versions
 from ftrain.checkpoint.storage.versions import Survey, VersionStore
 from ftrain.comms.errors import ObjectStoreError, RunDirectoryError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.protocol.messages import Skip
 from ftrain.launch.common.checkpoints.checkpoint_location import (
     copies_of,
@@ -120,7 +121,7 @@ def _parse_skip(text: str, step: int) -> Skip:
 
 def _hold(stack: ExitStack, run: Path, store: DurableStore) -> None:
     """Keep launches out meanwhile; raises ``RunDirectoryError`` if one is running."""
-    if run != store.directory and (run / "lock").is_file():
+    if run != store.directory and strict_path.is_file(run / "lock"):
         stack.callback(os.close, hold(run / "lock", f"the run directory {run}", _STOP_FIRST))
     if (fd := hold_versions(store.directory, _STOP_FIRST)) < 0:
         raise RunDirectoryError(f"{store.name} can't be written to, so nothing was rolled back")

@@ -18,6 +18,7 @@ from pathlib import Path
 import msgspec
 
 from ftrain.comms.errors import FtrainError, RunDirectoryError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import briefly, off_loop
 from ftrain.launch.cli.durations import seconds
@@ -96,7 +97,7 @@ def _exchanges(action: Action, run_dir: Path) -> list[_Exchange]:
         if groups or launches:
             return [_Exchange(one, request, f"{one.name}: ") for one in (*groups, *launches)]
         if time.monotonic() > deadline_s:
-            if not (fleets or (run_dir / "state").is_dir()):
+            if not (fleets or strict_path.is_dir(run_dir / "state")):
                 read_run_record(run_dir)  # raises an error that says what the path is instead
             raise RunDirectoryError(
                 f"no job runs in {run_dir}, or none of its hosts reports there: see"

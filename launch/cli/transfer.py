@@ -13,6 +13,7 @@ from ftrain.checkpoint.formats.dtypes import ITEM_BYTES
 from ftrain.checkpoint.storage.lock import held_versions
 from ftrain.checkpoint.storage.versions import find_version
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.paths import require_local_path
 from ftrain.comms.files.run_files import make_run_directory
 from ftrain.launch.cli.exported_run import ExportedRun, best_note, require_best
@@ -106,7 +107,7 @@ def export_version(
 
 def _new_target(out: str) -> Path:
     _refuse_address("OUT", out)
-    if Path(out).exists():
+    if strict_path.exists(Path(out)):
         raise RunDirectoryError(f"{out} exists already: choose a new name, nothing is overwritten")
     return Path(out)
 

@@ -20,6 +20,7 @@ from ftrain.checkpoint.storage.listing import SEGMENT_NAMES
 from ftrain.checkpoint.storage.publisher import Publisher
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.background import briefly
 from ftrain.comms.job import JobSpec
 from ftrain.comms.monitoring.events import EventLog
@@ -268,6 +269,6 @@ def all_problems(
     fence, step = published
     manifest = store.directory / str(fence) / f"{step}.json"
     left = any(map(SEGMENT_NAMES.fullmatch, names_in(manifest.with_suffix(""))))
-    if manifest.exists() or not left:
+    if strict_path.exists(manifest) or not left:
         return survey.problems
     return f"{manifest} is gone, whose files are still there", *survey.problems

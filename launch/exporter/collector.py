@@ -18,6 +18,7 @@ from prometheus_client import Metric
 from prometheus_client.registry import Collector
 
 import ftrain
+from ftrain.comms.files import strict_path
 from ftrain.comms.job import JobSpec, read_job
 from ftrain.comms.protocol.messages import CheckOutcome, FailureKind, RestoreLevel
 from ftrain.launch.common.coordination.leader_address import coordinates_here
@@ -115,7 +116,7 @@ class JobSource:
 
     def samples(self, now_s: float) -> Iterator[Sample]:
         """All samples at Unix time ``now_s``."""
-        if not self._job_path.exists():  # a replica group that is still starting
+        if not strict_path.exists(self._job_path):  # a replica group that is still starting
             return
         job = read_job(self._job_path)
         fleet = job.config.fleet

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from textwrap import indent
 
+from ftrain.comms.files import strict_path
 from ftrain.launch.common.output.console import summary_text
 from ftrain.launch.common.output.formatting import count_text, end_text, table_text
 from ftrain.launch.common.output.host_names import with_hosts
@@ -53,7 +54,7 @@ def show_report(run_dir: str) -> int:
         _show_fleet(path, groups)
         return 0
     waits = [wait_text(wait, time.time()) for wait in read_waits(path)]
-    if waits and not (path / "run.json").exists():
+    if waits and not strict_path.exists(path / "run.json"):
         print("nothing to report yet: the launch has not reached node 0", *waits, sep="\n")
         return 0
     record = read_run_record(path)

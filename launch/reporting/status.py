@@ -19,6 +19,7 @@ from ftrain._compat import moved_names
 from ftrain.checkpoint.interval import Reason
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.protocol.messages import Mtbf, Repair
 from ftrain.launch.common.checkpoints.checkpoint_location import versions_folder
 from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
@@ -250,7 +251,7 @@ def read_status(run_dir: str | os.PathLike[str], summary: RunSummary | None = No
     summary = summary or RunSummary.read(path / EVENTS_FILE)
     hosts = JobHosts(path, summary)
     launch = hosts.launch
-    recorded = (path / "run.json").exists()  # only by the first host
+    recorded = strict_path.exists(path / "run.json")  # only by the first host
     if waits and not (recorded or hosts.run):  # the hosts have not met yet
         return RunStatus("", "", 0, running=False, waits=waits, state=RunState.WAITING)
     record = hosts.run if hosts.run and not recorded else read_run_record(path)
@@ -441,7 +442,7 @@ def saved_text(saved: SavedStatus, trainers: Sequence[TrainerStatus] = ()) -> st
 
 def _past(path: Path, exit_code: int | None, launch: LaunchSummary | None) -> PastStatus:
     """What a run that does not run left behind."""
-    if not (path / "run.json").exists():
+    if not strict_path.exists(path / "run.json"):
         return PastStatus(exit_code, 0, -1, "", recorded=False)
     step = 0
     for record in read_records(path / "steps" / "rank0.jsonl", StepRecord):

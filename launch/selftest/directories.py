@@ -9,6 +9,7 @@ from pathlib import Path
 
 from ftrain.comms.environment import default_run_dir
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.run_files import make_run_directory
 from ftrain.configs.schema import FtrainConfig
 
@@ -24,7 +25,7 @@ class Directories:
             path
             for base in (self._runs, self._checkpoints)
             for path in (base, *base.parents)
-            if not path.exists()
+            if not strict_path.exists(path)
         ]
         port = settings.rdzv_endpoint.rpartition(":")[2]
         job = f"{port} {settings.rdzv_id} {settings.run_id}".encode(errors="replace")

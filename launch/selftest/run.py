@@ -28,6 +28,7 @@ from ftrain.comms.environment import (
     secret_from_environment,
 )
 from ftrain.comms.errors import FtrainError, PeerLostError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.host.process import python_command
 from ftrain.configs.parser.resolve import to_overrides
 from ftrain.configs.schema import FtrainConfig
@@ -232,7 +233,8 @@ class Selftest:
             on_step=partial(self._announce, scenarios) if number > 1 else lambda step: None,
         )
         code, errors = run_phase(phase, hosts, self._say)
-        if code == UsageError.exit_code and not directories.run.exists():  # it refused the options
+        if code == UsageError.exit_code and not strict_path.exists(directories.run):
+            # It refused the options.
             message = phase.log.read_text(errors="replace").strip().rpartition("ftrain: ")[2]
             raise UsageError(message)
         return errors

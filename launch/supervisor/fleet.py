@@ -32,6 +32,7 @@ from ftrain.comms.environment import (
     user_threads,
 )
 from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.files.run_files import make_run_directory
 from ftrain.comms.fleet.access import announced_address
@@ -98,7 +99,7 @@ def launch_fleet(request: LaunchRequest, config: FtrainConfig, script: Script) -
         check_bind(address, given is not None)
     secret = bytes.fromhex(given).decode() if given else secrets.token_hex(32)
     run_dir = Path(config.launch.run_dir or default_run_dir(script.stem)).absolute()
-    if (run_dir / "run.json").exists():
+    if strict_path.exists(run_dir / "run.json"):
         raise UsageError(
             f"{run_dir} holds a run without replica groups, which this launch would not resume:"
             f" choose another --run-dir, or move what is in it to {run_dir / 'group-0'}"

@@ -26,6 +26,7 @@ import msgspec
 from ftrain.checkpoint.storage.lock import InUseError, in_turn
 from ftrain.comms.environment import default_run_dir
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.run_files import make_run_directory
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
@@ -122,7 +123,7 @@ class DirectoryChoice:
         """The own directories of this script's commands."""
         name = f"{escape(self._default.name)}-{'[0-9a-f]' * 8}"
         owners = {}
-        for path in sorted(self._default.parent.glob(name)):
+        for path in sorted(strict_path.glob(self._default.parent, name)):
             with suppress(OSError, *BAD_INPUT):
                 owners[path] = msgspec.json.decode((path / _OWNER_FILE).read_bytes(), type=Occupant)
         return owners
@@ -174,7 +175,9 @@ class DirectoryChoice:
                 # Another trainer may follow one that has ended.
                 return not (record.ended and record.launch in finished)
         # A run of an earlier release has no digests, and may have no records.
-        return unfinished and any(folder.joinpath(*path.parts[-2:]).exists() for path in saved)
+        return unfinished and any(
+            strict_path.exists(folder.joinpath(*path.parts[-2:])) for path in saved
+        )
 
     def _read_launches(self) -> tuple[set[str | None], list[Path], bool]:
         """From the default directory's events: the launches that have exited with 0, the manifests

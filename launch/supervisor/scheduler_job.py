@@ -22,6 +22,7 @@ import msgspec
 from ftrain.checkpoint.remote.protocol.ownership import Holder
 from ftrain.checkpoint.storage.claim import Claim
 from ftrain.comms.environment import JOB_ID_VARIABLE, job_id_from_environment
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import briefly, off_loop
 from ftrain.comms.monitoring.events import EventLog
@@ -153,7 +154,7 @@ class SchedulerJob:
             log.close()
 
     def _write(self, end: RecordedEnd) -> None:
-        if self._path.exists():
+        if strict_path.exists(self._path):
             return
         self._path.parent.mkdir(exist_ok=True)  # a job may end before its first checkpoint
         # All hosts write at once, and their process ids may be equal.

@@ -29,6 +29,7 @@ from ftrain.comms.environment import (
     verify_plan,
 )
 from ftrain.comms.errors import AuthenticationError, ConfigError, FtrainError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.files.handoff import launch_handoff, run_handoff
 from ftrain.comms.host.host_memory import available_memory_bytes
@@ -300,7 +301,7 @@ def _launch_job(
     leader = None
     if etcd is not None:
         job, leader = dataclasses.replace(job, election=etcd.election), etcd.leader
-        if place.first or not (directory.path / "job.json").exists():
+        if place.first or not strict_path.exists(directory.path / "job.json"):
             write_job(job)
         etcd.begin(job)
     open_port = stack.enter_context(shared_port(job.config.fleet))

@@ -25,6 +25,7 @@ from typing import Any
 import msgspec
 
 from ftrain.comms.errors import ConfigError, FtrainError, RunDirectoryError
+from ftrain.comms.files import strict_path
 from ftrain.comms.host.process import die_with_parent, ignore_stop_signals
 from ftrain.comms.job import JobSpec, read_job
 from ftrain.comms.monitoring.events import EventLog, read_events
@@ -354,7 +355,7 @@ def replay_schedule(path: str | os.PathLike[str]) -> tuple[FaultConfig, ...]:
     no fault is written there.
     """
     files = [Path(path)]
-    if files[0].is_dir():
+    if strict_path.is_dir(files[0]):
         files = [Path(path, FAULTS_FILE), *sorted(Path(path).glob(f"group-*/{FAULTS_FILE}"))]
     done = [fault for file in files for fault in read_faults(file)]
     if not done:

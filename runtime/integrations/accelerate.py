@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from ftrain.comms.errors import SessionError
+from ftrain.comms.files import strict_path
 from ftrain.runtime.adapters import Adapter, register
 from ftrain.runtime.base.patching.catalog import ACCELERATE_NAMING, WITHOUT_DDP
 from ftrain.runtime.base.patching.patches import Patches
@@ -172,7 +173,7 @@ def continue_numbering(began_s: float) -> None:
 def _next_number(folder: Path, first: int, began_s: float) -> int:
     """The number after this run's checkpoints; ``first`` if an earlier run's are in the way."""
     written_s = {}
-    for path in folder.glob("checkpoint_*"):
+    for path in strict_path.glob(folder, "checkpoint_*"):
         if (found := re.fullmatch(r"checkpoint_(\d+)", path.name)) and int(found[1]) >= first:
             with suppress(FileNotFoundError):
                 written_s[int(found[1])] = path.stat().st_mtime

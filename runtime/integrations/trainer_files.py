@@ -33,6 +33,7 @@ from ftrain.checkpoint.storage.expendable import (
 )
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import ObjectStoreError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.background import briefly
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
@@ -213,7 +214,7 @@ class Journal:
         for change in changes:
             _drop_backup(change)
             self._content.changes.remove(change)
-        if self._file.exists():
+        if strict_path.exists(self._file):
             self._write()
 
     def _prune(self, restorable: Collection[int]) -> None:
@@ -237,7 +238,7 @@ class Journal:
             _remove(change.backup)
             with suppress(OSError):  # a hard link can't cross file systems, and some have none
                 folder.mkdir(parents=True, exist_ok=True)
-                if path.is_dir() and not path.is_symlink():
+                if strict_path.is_dir(path) and not strict_path.is_symlink(path):
                     shutil.copytree(path, change.backup, symlinks=True, copy_function=duplicate)
                 else:
                     duplicate(path, change.backup)
@@ -321,10 +322,11 @@ class TrainerFiles:
             folder = Path(trainer.args.output_dir)
             target = folder / f"checkpoint-{trainer.state.global_step}"
             rotates = self._open is not None and trainer.args.save_total_limit
-            paths = {*map(str, folder.glob("checkpoint-*") if rotates else ()), str(target)}
+            earlier = strict_path.glob(folder, "checkpoint-*") if rotates else ()
+            paths = {*map(str, earlier), str(target)}
             paths.add(str(folder / "last-checkpoint"))  # ms-swift's link to the target
             # Other ranks may have created it already.
-            new = set() if (target / LAST_FILE).exists() else {str(target)}
+            new = set() if strict_path.exists(target / LAST_FILE) else {str(target)}
             with self._changing(sorted(paths - new), str(target), new=new):
                 return call(*arguments, **named)
 

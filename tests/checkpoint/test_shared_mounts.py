@@ -117,7 +117,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> DurableStore:
 
 
 @pytest.mark.parametrize("number", [errno.ESTALE, errno.EIO, errno.ETIMEDOUT])
-@pytest.mark.parametrize("call", ["open", "preadv", "fstat", "stat", "scandir"])
+@pytest.mark.parametrize("call", ["open", "preadv", "fstat", "lstat", "scandir"])
 def test_passing_errors_are_retried(store: DurableStore, call: str, number: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         failures = fail(patch, call, number, [True, False, False, False])
@@ -143,7 +143,7 @@ def test_a_stale_handle_is_replaced(store: DurableStore, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("number", [errno.ESTALE, errno.EIO])
-@pytest.mark.parametrize("call", ["open", "preadv", "stat"])
+@pytest.mark.parametrize("call", ["open", "preadv", "lstat"])
 def test_a_lasting_error_of_a_file_server_is_no_damage(
     store: DurableStore, call: str, number: int
 ) -> None:

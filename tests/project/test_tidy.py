@@ -65,6 +65,10 @@ PURE_MODULES = frozenset(
 PURE_FTRAIN_MODULES = frozenset({"ftrain.comms.errors", "ftrain.configs.schema", "ftrain._compat"})
 IMPURE_CALLS = frozenset({"open", "input", "print", "exec", "eval", "__import__"})
 
+PATH_LOOKUPS = frozenset({"exists", "is_dir", "is_file", "is_symlink", "glob", "rglob"})
+# Their methods of those names do raise: the module itself, claims, and os.DirEntry.
+NOT_PATHS = frozenset({"strict_path", "self", "claim", "rescue", "entry"})
+
 UNPICKLERS = frozenset({"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "shelve", "marshal"})
 UNFINISHED = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b|\bNotImplementedError\b")
 
@@ -341,6 +345,16 @@ def printing(source: Source) -> Complaints:
                 yield call.lineno, "print outside launch"
 
 
+def path_lookups(source: Source) -> Complaints:
+    """Checkpoint code looks up paths with ``strict_path``: pathlib hides a file server's errors."""
+    if source.folder == "checkpoint":
+        for node in source.nodes:
+            if isinstance(node, ast.Attribute) and node.attr in PATH_LOOKUPS:
+                receiver = ast.unparse(node.value)
+                if receiver != "os.path" and receiver.rpartition(".")[2] not in NOT_PATHS:
+                    yield node.lineno, f"{receiver}.{node.attr} takes an error for a missing file"
+
+
 def unpickling(source: Source) -> Complaints:
     """Nothing is unpickled, directly or through torch or numpy."""
     for line, name in source.imports():
@@ -485,6 +499,7 @@ RULES: tuple[Callable[[Source], Complaints], ...] = (
     released_paths,
     exception_handlers,
     printing,
+    path_lookups,
     unpickling,
     docstrings,
     annotations_future,
@@ -524,6 +539,9 @@ def test_repository_keeps_the_rule(rule: Callable[[Source], Complaints]) -> None
 HEAD = '"""Doc."""\nfrom __future__ import annotations\n'
 PROTOCOL = "comms/protocol/x.py"
 VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
+    (path_lookups, "checkpoint/x.py", "found = manifest_path(folder).exists()"),
+    (path_lookups, "checkpoint/x.py", "found = retrying(path, path.is_dir)"),
+    (path_lookups, "checkpoint/x.py", "found = self.directory.glob('*.json')"),
     (script_reading, "runtime/state/x.py", "import ast"),
     (script_reading, "launch/x.py", "from linecache import getlines"),
     (script_reading, "runtime/step/x.py", "variables = frame.f_locals"),
@@ -612,6 +630,7 @@ ALLOWED: list[tuple[Callable[[Source], Complaints], str, str]] = [
         "try:\n    f()\nexcept Exception:  # the thread's root\n    g()",
     ),
     (printing, "launch/x.py", "print('x')"),
+    (path_lookups, "checkpoint/x.py", "found = strict_path.exists(path) and watch.claim.exists()"),
     (unpickling, "examples/x.py", "import torch\ntorch.load('x', weights_only=True)"),
     (docstrings, "comms/x.py", "def _f(): ...\nclass _A:\n    def f(self): ..."),
     (docstrings, "tests/x.py", "def f(): ..."),

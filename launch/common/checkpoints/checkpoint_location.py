@@ -14,6 +14,7 @@ from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import Survey, VersionStore
 from ftrain.comms.errors import FtrainError, RunDirectoryError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.job import read_job
 from ftrain.launch.common.checkpoints.direct_uploads import read_in_bucket
 from ftrain.launch.common.run_files.run_directory import group_directories
@@ -88,7 +89,7 @@ def new_place(text: str) -> DurableStore:
             "ftrain launch --run-dir DIRECTORY checkpoint.remote=URI, which copies it there"
         )
     path = Path(text)
-    if path.exists() and not path.is_dir():
+    if strict_path.exists(path) and not strict_path.is_dir(path):
         raise RunDirectoryError(f"{text} is no directory: name a run directory")
     return DurableStore(_folders(path)[0])
 
@@ -144,7 +145,7 @@ def follow_uploads(text: str) -> str:
 def copies_of(text: str) -> str:
     """The run's ``checkpoint.remote`` URI, which may contain a secret; "" if it has none."""
     path = Path(text) / "job.json"
-    if is_address(text) or not path.is_file():
+    if is_address(text) or not strict_path.is_file(path):
         return ""
     return read_job(path).config.checkpoint.remote
 
@@ -153,16 +154,16 @@ def _directory(text: str) -> DurableStore:
     path = Path(text)
     if not text:
         raise UsageError("RUN_OR_URI is empty: name a run directory")
-    if not path.is_dir():
-        what = "is no directory" if path.exists() else "does not exist"
+    if not strict_path.is_dir(path):
+        what = "is no directory" if strict_path.exists(path) else "does not exist"
         raise RunDirectoryError(
             f"{text} {what}: name a run directory, a checkpoint directory, or a URI such as "
             "s3://bucket/prefix"
         )
     folders = _folders(path)
-    launched = (path / "job.json").is_file()  # which makes the folder, for its lock
+    launched = strict_path.is_file(path / "job.json")  # which makes the folder, for its lock
     for folder in folders:
-        if numbered(folder, "") or (folder.is_dir() and not launched):
+        if numbered(folder, "") or (strict_path.is_dir(folder) and not launched):
             return DurableStore(folder)
     if launched:
         raise RunDirectoryError(
@@ -179,9 +180,9 @@ def _directory(text: str) -> DurableStore:
 
 def _folders(path: Path) -> list[Path]:
     """Where the versions may be, the likeliest first."""
-    if (path / "job.json").is_file():
+    if strict_path.is_file(path / "job.json"):
         return [versions_folder(path)]
-    if path.is_dir() and numbered(path, ""):
+    if strict_path.is_dir(path) and numbered(path, ""):
         return [path]
     return [path / _CHECKPOINTS]
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from ftrain.checkpoint.file_io.directory import CLAIM_SUFFIX
 from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.files import strict_path
 from ftrain.comms.job import JobSpec, read_job
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.checkpoints.checkpoint_location import (
@@ -164,7 +165,7 @@ def _is_same_directory(ours: Path, other: Path) -> bool:
     if is_same_path(ours, other):
         return True
     with suppress(OSError), tempfile.NamedTemporaryFile(prefix=".ftrain-", dir=ours) as probe:
-        return (other / Path(probe.name).name).exists()
+        return strict_path.exists(other / Path(probe.name).name)
     return False
 
 
@@ -173,5 +174,6 @@ def _claimed_since(run: _Run, folder: Path) -> bool:
 
     This finds an original that is out of sight, as on another host, once it is launched again.
     """
-    ours, theirs = ({p.name for p in one.glob(f"*{CLAIM_SUFFIX}")} for one in (run.path, folder))
+    ours = {claim.name for claim in strict_path.glob(run.path, f"*{CLAIM_SUFFIX}")}
+    theirs = {claim.name for claim in strict_path.glob(folder, f"*{CLAIM_SUFFIX}")}
     return bool(ours and theirs) and ours.isdisjoint(theirs)

@@ -24,6 +24,7 @@ import msgspec
 
 from ftrain.checkpoint.file_io.directory import fresh_name
 from ftrain.checkpoint.remote.protocol.messages import StoreFile
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.wire import BAD_INPUT
@@ -172,7 +173,7 @@ class _Claims:
 
     def _remove_folders(self) -> None:
         """Rename, then delete the claim folders: a removed claim would look like a free batch."""
-        for folder in list(self._directory.glob("transfer-[0-9]*")):
+        for folder in list(strict_path.glob(self._directory, "transfer-[0-9]*")):
             with suppress(OSError):
                 folder = folder.rename(folder.with_suffix(".old"))
             shutil.rmtree(folder, ignore_errors=True)

@@ -25,6 +25,7 @@ from ftrain.checkpoint.remote.protocol.messages import (
 from ftrain.checkpoint.remote.records import RECORDS_NAME
 from ftrain.checkpoint.remote.store import RemoteStore
 from ftrain.comms.errors import CorruptionError, FtrainError, ObjectStoreError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.protocol.messages import VersionId
@@ -75,7 +76,7 @@ class BucketRecords:
         try:
             records = self._resumed(answer)
         except CorruptionError:
-            if not self._digest_path.exists():
+            if not strict_path.exists(self._digest_path):
                 raise
             records = {}  # the next upload replaces it with this directory's records
         if self._has_seen(answer):

@@ -17,6 +17,7 @@ from ftrain.checkpoint.file_io.directory import try_operations
 from ftrain.checkpoint.file_io.files import sync_folder
 from ftrain.checkpoint.storage.lock import hold, hold_versions, is_locked
 from ftrain.comms.errors import RunDirectoryError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.run_files import SHOWN_FOLDER, make_run_directory
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.output.formatting import count_text
@@ -129,7 +130,7 @@ def open_run_directory(
         if owner:
             shutil.rmtree(path / SHOWN_FOLDER, ignore_errors=True)
         may_lead = first is not None  # then `ftrain status` has to work on this host too
-        if record != found and (owner or (may_lead and not (path / "run.json").exists())):
+        if record != found and (owner or (may_lead and not strict_path.exists(path / "run.json"))):
             _write(path, record)
     except OSError as error:
         if lock_fd >= 0:
@@ -145,25 +146,28 @@ def open_run_directory(
 
 def group_directories(path: Path) -> list[Path]:
     """The run directories of a fleet's replica groups; none where ``path`` is one itself."""
-    groups = [] if (path / "run.json").exists() else list(path.glob("group-*/run.json"))
+    if strict_path.exists(path / "run.json"):
+        return []
+    groups = strict_path.glob(path, "group-*/run.json")
     return sorted((found.parent for found in groups), key=lambda one: (len(one.name), one.name))
 
 
 def read_run_record(path: Path) -> RunRecord:
     """The record of an existing run; :class:`RunDirectoryError` when there is none."""
     record = _read(path)
-    if record is None and (rescued := sorted(path.parent.glob(f"{escape(path.name)}.rescued-*"))):
+    pattern = f"{escape(path.name)}.rescued-*"
+    if record is None and (rescued := sorted(strict_path.glob(path.parent, pattern))):
         raise RunDirectoryError(
             f"the run directory {path} was deleted or moved under a running job, which then saves"
             f" to {rescued[-1]} and stops: see `ftrain checkpoints list {rescued[-1]}`"
         )
-    if not path.is_dir():
+    if not strict_path.is_dir(path):
         raise RunDirectoryError(f"there is no run directory {path}")
     if record is None:
         why = f"{path} is not a run directory: it has no run.json"
         if groups := group_directories(path):
             why = f"{path} has a run directory for each replica group: say {groups[0]}"
-        elif (path / "checkpoints").is_dir():
+        elif strict_path.is_dir(path / "checkpoints"):
             why = (
                 f"{path} has no run.json, which only `ftrain launch` writes: for a run under python"
                 f" or torchrun, see `ftrain checkpoints list {path}`"
@@ -190,8 +194,8 @@ def check_versions_directory(path: Path) -> None:
     after hours of training.  It is not made yet."""
     there = None
     try:
-        there = next(folder for folder in (path, *path.parents) if folder.exists())
-        why = "" if there.is_dir() else f"{there} is no directory"
+        there = next(folder for folder in (path, *path.parents) if strict_path.exists(folder))
+        why = "" if strict_path.is_dir(there) else f"{there} is no directory"
         if not why:
             try_operations(there)
     except OSError as error:

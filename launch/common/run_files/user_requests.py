@@ -15,6 +15,7 @@ from typing import Literal
 
 import msgspec
 
+from ftrain.comms.files import strict_path
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.run_files.status_file import StatusFile
 
@@ -73,7 +74,7 @@ class Reply:
         self._file.close(_CLOSE_S)
 
     def _content(self) -> UserAnswer | None:
-        return self._answer if self._request.exists() else None
+        return self._answer if strict_path.exists(self._request) else None
 
 
 class Inbox:

@@ -9,13 +9,15 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ftrain.comms.errors import UsageError
+from ftrain.comms.files import strict_path
 
 
 @contextmanager
 def replacing(path: Path) -> Iterator[BinaryIO]:
     """A file that replaces ``path`` when the block ends.  Raises :class:`UsageError`."""
     try:
-        if path.exists() and not path.is_file():  # a pipe or a device must not be replaced
+        # A pipe or a device must not be replaced.
+        if strict_path.exists(path) and not strict_path.is_file(path):
             with path.open("wb") as file:
                 yield file
             return

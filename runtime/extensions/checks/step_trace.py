@@ -12,6 +12,7 @@ import msgspec
 
 from ftrain.checkpoint.formats.codec import Deferred
 from ftrain.comms.environment import VerifyPlan, verify_plan
+from ftrain.comms.files import strict_path
 from ftrain.recovery.protocol.divergence import Component, TraceRecord
 from ftrain.runtime.state.models.modules import plain_path
 from ftrain.runtime.state.random_state import random_state
@@ -55,7 +56,7 @@ class StepTrace:
         step, training, kills = self._run.step, self._run.training, self._plan.kills
         marker = Path(self._plan.directory, f"killed{step}")
         chosen = step in kills and kills.index(step) % training.world_size == training.rank
-        if chosen and not marker.exists():
+        if chosen and not strict_path.exists(marker):
             finish_snapshot()
             marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from ftrain.comms.errors import SessionError
+from ftrain.comms.files import strict_path
 from ftrain.runtime.extensions.pipeline.partition import Partition
 
 _FILE = "model.safetensors"
@@ -109,9 +110,9 @@ class Weights:
 
     def _find(self, name: str) -> Path | None:
         """Return a file's local path, after a download if necessary; None if it does not exist."""
-        if Path(self._source).is_dir() or self._source.startswith(("/", ".")):
+        if strict_path.is_dir(Path(self._source)) or self._source.startswith(("/", ".")):
             path = Path(self._source, name)
-            return path if path.is_file() else None
+            return path if strict_path.is_file(path) else None
 
         def download() -> Path | None:
             from huggingface_hub import errors, hf_hub_download

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from ftrain.comms.environment import rank_environment
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.runtime.base.patching.catalog import TRACKERS
 from ftrain.runtime.base.patching.patches import Patches
@@ -58,12 +59,12 @@ class EarlierFiles:
     def accept(self) -> None:
         """The folders are this experiment's."""
         self._patches.close()
-        for folder in self._folder.parent.glob(f"{_PREFIX}*") if self._parts else ():
+        for folder in strict_path.glob(self._folder.parent, f"{_PREFIX}*") if self._parts else ():
             shutil.rmtree(folder, ignore_errors=True)
 
     def put_back(self) -> None:
         """Each rank does all of it, since the first one to exit has the others killed."""
-        for copy in list(self._folder.glob("*")):
+        for copy in list(strict_path.glob(self._folder, "*")):
             with suppress(OSError, msgspec.DecodeError):
                 _put_back(msgspec.msgpack.decode(copy.read_bytes(), type=_Earlier))
 
@@ -81,7 +82,7 @@ class EarlierFiles:
     def _keep(self, path: str, *, appends: bool) -> None:
         """The first rank's copy counts: it is made before any rank has written to the file."""
         copy = self._folder / _digest(os.fsencode(path))
-        if copy.exists() or Path(path).is_relative_to(self._folder.parent):
+        if strict_path.exists(copy) or Path(path).is_relative_to(self._folder.parent):
             return
         earlier = _Earlier(os.fsencode(path), os.stat(path).st_size if os.path.exists(path) else -1)
         if earlier.size >= 0 and not appends:

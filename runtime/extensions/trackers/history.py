@@ -24,6 +24,7 @@ import msgspec
 
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import NewStartError, StateError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import RestorePlan
@@ -330,7 +331,7 @@ class History:
         with self._lock:
             data = self._unwritten.pop(path)
         try:
-            if not path.exists():
+            if not strict_path.exists(path):
                 self._folder.mkdir(parents=True, exist_ok=True)
             with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
                 file.write(data.ljust(os.fstat(file.fileno()).st_size, b"\n"))
@@ -431,5 +432,5 @@ def _newest(first: dict[str, Position], second: dict[str, Position]) -> dict[str
 
 def forget_logged_values(run_dir: Path) -> None:
     """The run was rolled back by hand, so trackers get the values of the repeated steps."""
-    for path in run_dir.glob(f"{FOLDER}/*/*.logged"):
+    for path in strict_path.glob(run_dir, f"{FOLDER}/*/*.logged"):
         write_atomically(path, forgotten())

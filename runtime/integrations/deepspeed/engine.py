@@ -32,6 +32,7 @@ from ftrain.checkpoint.file_io.directory import make_folders
 from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.header import ImageIdentity
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.comms.files.paths import require_local_path
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.runtime.integrations.deepspeed import tags
@@ -300,7 +301,7 @@ class DurableEngine:
 def _candidates(folder: Path, tag: str | None) -> list[str]:
     """Tags to load, the best one first."""
     if tag is not None:  # DeepSpeed says it if there is no such folder
-        return [str(tag)] if (folder / str(tag)).is_dir() else []
+        return [str(tag)] if strict_path.is_dir(folder / str(tag)) else []
     try:
         latest = (folder / tags.LATEST).read_text(errors="replace").strip()
     except OSError:  # DeepSpeed says so, and begins anew

@@ -29,6 +29,7 @@ from ftrain.checkpoint.formats.manifest import FORMAT, decode_record, encode_rec
 from ftrain.checkpoint.formats.segment import MAGIC
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
 from ftrain.comms.errors import CorruptionError, FtrainError, RestoreError
+from ftrain.comms.files import strict_path
 
 MANIFEST = "ftrain.json"
 LATEST = "latest"
@@ -66,7 +67,7 @@ def clear(path: Path, run: str) -> None:
     The files of this ``run`` stay, since they may yet be published.  Raises OSError.
     """
     own = f"{path.name}.{run}-"
-    found = path.parent.glob(f"{path.name}.*.new")
+    found = strict_path.glob(path.parent, f"{path.name}.*.new")
     leftovers = [leftover for leftover in found if not leftover.name.startswith(own)]
     if not leftovers:
         return
@@ -143,11 +144,11 @@ def check(save_dir: Path, tag: str, part: int, parts: int) -> None:
     Raises CorruptionError, RestoreError or StateError if the tag can't be loaded.
     """
     folder = save_dir / tag
-    if not tag or not folder.is_dir():
+    if not tag or not strict_path.is_dir(folder):
         raise RestoreError(f"{folder} does not exist")
     manifest = read_manifest(folder)
     if manifest is None:
-        if any(map(is_segment, folder.glob("*.pt*"))):
+        if any(map(is_segment, strict_path.glob(folder, "*.pt*"))):
             raise RestoreError(f"{folder} is not complete: the save was interrupted")
         return
     for name in sorted(manifest.files)[part::parts]:
@@ -203,7 +204,7 @@ def open_file(path: Path) -> SegmentReader | None:
 def _open(path: Path, manifest: TagManifest) -> SegmentReader:
     """A file that the manifest names; raises CorruptionError."""
     file, new = manifest.files[path.name], new_path(path, manifest.save)
-    local = LocalFile(new if new.exists() else path)
+    local = LocalFile(new if strict_path.exists(new) else path)
     try:
         if local.nbytes != file.nbytes:
             raise CorruptionError(f"{local.where} has {local.nbytes} of {file.nbytes} bytes")

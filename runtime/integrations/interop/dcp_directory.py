@@ -31,6 +31,7 @@ from torch.futures import Future
 
 from ftrain.checkpoint.boxes import Box, disjoint
 from ftrain.comms.errors import CorruptionError, FtrainError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.runtime.base.patching.catalog import DCP_FILES, check
 from ftrain.runtime.integrations.interop.outline import Item, each, tree_of
 from ftrain.runtime.integrations.interop.source import Origin, Reused
@@ -74,7 +75,7 @@ def read_dcp(path: Path) -> Origin:
     for classes other than DCP's.
     """
     check([DCP_FILES])
-    if not (path / ".metadata").is_file():
+    if not strict_path.is_file(path / ".metadata"):
         raise UsageError(f"{path} is no directory of torch's DCP: it has no .metadata")
     found = _metadata(path / ".metadata")
     names = _model_names(found)

@@ -18,6 +18,7 @@ import torch
 from ftrain.checkpoint.file_io.files import NewFile, sync_folder
 from ftrain.checkpoint.tensors import tensor_view
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.runtime.integrations.interop.outline import Item, each
 from ftrain.runtime.integrations.interop.pretrained import Folder
 from ftrain.runtime.integrations.interop.source import Origin
@@ -179,21 +180,25 @@ def _width(item: Item) -> int:
 
 
 def _files(path: Path) -> list[Path]:
-    if path.is_file():
+    if strict_path.is_file(path):
         return [path]
-    if not path.is_dir():
+    if not strict_path.is_dir(path):
         raise UsageError(f"there is no {path}")
     index = path / _INDEX
-    if index.is_file():
+    if strict_path.is_file(index):
         try:
             names = sorted(set(json.loads(index.read_bytes())["weight_map"].values()))
         except (ValueError, KeyError, TypeError, AttributeError, OSError) as error:
             raise CorruptionError(f"{index} is no index of safetensors ({error!r})") from None
         for name in names:
-            if not isinstance(name, str) or Path(name).name != name or not (path / name).is_file():
+            if (
+                not isinstance(name, str)
+                or Path(name).name != name
+                or not strict_path.is_file(path / name)
+            ):
                 raise CorruptionError(f"{index} names the file {name!r}, which is not there")
         return [path / name for name in names]
-    found = sorted(path.glob("*.safetensors"))
+    found = sorted(strict_path.glob(path, "*.safetensors"))
     if not found:
         raise UsageError(f"there is no safetensors file in {path}")
     return found

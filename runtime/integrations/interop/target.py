@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ftrain.checkpoint.file_io.files import sync_folder
 from ftrain.comms.errors import FtrainError, RunDirectoryError
+from ftrain.comms.files import strict_path
 
 Progress = Callable[[int], None]  # told how many bytes more are done
 
@@ -23,7 +24,7 @@ def appearing(out: Path, nbytes: int) -> Iterator[Path]:
     """
     if os.path.lexists(out):
         raise RunDirectoryError(f"{out} exists already: choose a new name, nothing is overwritten")
-    if not out.absolute().parent.is_dir():
+    if not strict_path.is_dir(out.absolute().parent):
         raise RunDirectoryError(
             f"there is no directory {out.absolute().parent} to put {out.name} in"
         )
@@ -37,7 +38,7 @@ def appearing(out: Path, nbytes: int) -> Iterator[Path]:
         raise _no_room(out, nbytes, "No space left on device")
     try:
         yield fresh
-        if fresh.is_dir():
+        if strict_path.is_dir(fresh):
             sync_folder(fresh)
         fresh.rename(out)
         sync_folder(out.absolute().parent)

@@ -14,6 +14,7 @@ import torch
 
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.comms.errors import CorruptionError, StateError, UsageError
+from ftrain.comms.files import strict_path
 from ftrain.runtime.base.patching.catalog import TORCH_FILE, check
 from ftrain.runtime.integrations.interop.outline import Item, each, tree_of
 from ftrain.runtime.integrations.interop.source import Origin
@@ -68,9 +69,9 @@ def read_torch(path: Path) -> Origin:
     Raises UsageError if there is none, StateError for a tensor that is not plain data, and
     CorruptionError if the file is unreadable or would run code.
     """
-    if path.is_dir():
+    if strict_path.is_dir(path):
         raise UsageError(f"{path} is a directory: name a file of torch.save, or say --from dcp")
-    if not path.is_file():
+    if not strict_path.is_file(path):
         raise UsageError(f"there is no file {path}")
     tree = _load(path)
     for candidate in (tree, *(tree.get(key) for key in _MODEL_KEYS if isinstance(tree, Mapping))):

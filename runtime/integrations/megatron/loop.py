@@ -18,6 +18,7 @@ import torch
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import NumericsError
+from ftrain.comms.files import strict_path
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
@@ -287,7 +288,11 @@ def _incomplete(folder: Path, iterations: range) -> Iterator[Path]:
     """The checkpoints of these ``iterations`` whose asynchronous save was interrupted."""
     for path in folder.glob("iter_*"):
         number = path.name.removeprefix("iter_")
-        if number.isdigit() and int(number) in iterations and not (path / ".metadata").exists():
+        if (
+            number.isdigit()
+            and int(number) in iterations
+            and not strict_path.exists(path / ".metadata")
+        ):
             yield path
 
 
