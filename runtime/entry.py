@@ -40,11 +40,15 @@ def before_script(
     from ftrain.runtime.extensions.own_checkpoints.saves import watch_saves
     from ftrain.runtime.integrations.accelerate import leave_out_ddp
     from ftrain.runtime.integrations.automatic import report_unprotected_steps, report_unused_state
-    from ftrain.runtime.state.data.worker_signals import protect_forked_workers
+    from ftrain.runtime.state.data.worker_signals import (
+        protect_forked_workers,
+        protect_unforked_workers,
+    )
     from ftrain.runtime.step.monitor.main_thread import start_sampling
     from ftrain.runtime.step.monitor.step_counter import has_known_session, start_counting
 
     protect_forked_workers()
+    protect_unforked_workers()
     if context is None:
         return
     if context.replaces_python:

@@ -90,7 +90,7 @@ PRELOADED = (
     "torch.distributed.tensor.parallel",
     "torch.nn.attention",
     "torch.profiler._cupti_monitor",
-    "multiprocessing.popen_fork",
+    "multiprocessing.popen_forkserver",  # the default start method; it imports popen_fork too
     "multiprocessing.queues",
     "multiprocessing.synchronize",
     "ftrain.runtime.session",

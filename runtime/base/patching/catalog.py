@@ -332,7 +332,11 @@ WORKER_SIGNALS = Feature(
     key="worker_signals",
     changes="`_set_worker_signal_handlers`, and in DataLoader workers the stop signals and "
     "`Popen.__init__`, so that workers finish the last step when a scheduler signals every process."
-    " Each worker has the thread `ftrain-sigterm` and a fork handler",
+    " Each worker has the thread `ftrain-sigterm` and a fork handler. For workers that are not "
+    "forked from the rank: multiprocessing's `Process.start`, `get_preparation_data` and "
+    "`spawnv_passfds`. Its fork server and resource tracker block the stop signals, and the "
+    "server's children unblock them. Its workers have the thread `ftrain-parent`, to end with the "
+    "rank",
 )
 DYNAMIC_SHAPES = Feature(
     "saving torch.compile's dynamic sizes",

@@ -14,12 +14,13 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from ftrain.comms.errors import SessionError
 from ftrain.comms.host.process import die_with_parent
-from ftrain.runtime.base.patching.catalog import DATA_LOADER
+from ftrain.runtime.base.patching.catalog import DATA_LOADER, WORKER_SIGNALS
 from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.switches import is_on
 from ftrain.runtime.state.data.failed_batches import Fetched, WatchedFetch
 from ftrain.runtime.state.data.parts import DataParts, has_state
 from ftrain.runtime.state.data.sampling import BatchIndices, ResumableSampler
-from ftrain.runtime.state.data.worker_signals import protect_worker
+from ftrain.runtime.state.data.worker_signals import protect_unforked_workers, protect_worker
 from ftrain.runtime.state.random_state import mix, seed_everything
 
 _EPOCH, _BASE_SEED = range(2)  # fields of the tensor that a rank shares with its workers
@@ -71,10 +72,13 @@ class Workers:
         loader = self.loader
         self._shared[_EPOCH] = epoch
         context = loader.multiprocessing_context or torch.multiprocessing
-        direct = context.get_start_method() != "forkserver"
+        method = context.get_start_method()
+        if method != "fork":
+            protect_unforked_workers()  # without the launcher, nothing else has
         setup = _WorkerSetup(
             user_init=loader.worker_init_fn,
-            parent=self._rank_pid if direct else 0,
+            parent=self._rank_pid if method != "forkserver" else 0,
+            protected=is_on(WORKER_SIGNALS),
             shared=self._shared,
             base_seed=base_seed,
             persistent=loader.persistent_workers,
@@ -121,6 +125,7 @@ class _WorkerSetup:
 
     user_init: Any
     parent: int
+    protected: bool  # only a forked worker knows which features are off
     shared: torch.Tensor
     base_seed: int
     persistent: bool
@@ -128,7 +133,8 @@ class _WorkerSetup:
 
     def __call__(self, worker: int) -> None:
         die_with_parent(self.parent or os.getppid())
-        protect_worker()
+        if self.protected:
+            protect_worker()
         info: Any = get_worker_info()
         if self.base_seed >= 0:  # seed it as torch seeded the worker that this one replaces
             object.__setattr__(info, "seed", self.base_seed + worker)
