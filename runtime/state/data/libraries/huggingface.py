@@ -15,7 +15,11 @@ def recognize(part: Any) -> LibraryState | None:
 
 
 class _Stream(LibraryState):
-    """A stream, whose new iterators all begin from the last loaded state if its epoch matches."""
+    """A stream, whose next iterator begins from the last loaded state if its epoch matches.
+
+    Before datasets 5.3 all later iterators do too.  Since 5.3 ``load_state_dict`` also sets the
+    epoch, and refuses None.
+    """
 
     rereads = True
 
@@ -38,7 +42,7 @@ class _Stream(LibraryState):
     def restart_in_worker(self, epoch: int, first_epoch: int) -> None:
         # The epoch is in shared memory, and the rank has set it.
         if epoch != first_epoch:
-            self.part.load_state_dict(None)
+            self.part._starting_state_dict = None
 
     def _start(self) -> Any:
         self._iteration = self.part._state_dict
@@ -49,12 +53,17 @@ class _Stream(LibraryState):
 
     def _load(self, state: Any) -> None:
         self._iteration = self.part._state_dict
-        (self.part if self.stand_in is None else self.stand_in).load_state_dict(state)
+        stream = self.part if self.stand_in is None else self.stand_in
+        if state is None:
+            stream._starting_state_dict = None
+        else:
+            stream.load_state_dict(state)
 
     def _settle(self) -> bool:
         begun = self.part._state_dict is not self._iteration
-        if begun:
-            self.part.load_state_dict(self._scripts_state)
+        # If the stream has kept the state that ftrain loaded, the script's own takes its place.
+        if begun and self.part._starting_state_dict is not None:
+            self.part._starting_state_dict = self._scripts_state
         return begun or self.stand_in is not None
 
 
