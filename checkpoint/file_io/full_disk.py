@@ -10,7 +10,7 @@ from pathlib import Path
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
 _PROBE_BYTES = 1 << 20  # more than a file system keeps in an inode, or in a partly used block
-_TORCH_WRITER = re.compile(r"unexpected pos \d|PytorchStreamWriter failed")
+_TORCH_WRITER = re.compile(r"unexpected pos \d|PytorchStreamWriter failed|iostream error")
 
 
 def named_errno(error: BaseException) -> int:

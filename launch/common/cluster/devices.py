@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import os
+from typing import Any
 
 from ftrain.comms.environment import (
     inherited_environment,
@@ -46,7 +48,11 @@ def bind_to_numa_node() -> None:
         from torch.numa import binding
 
         options = binding.NumaOptions(binding.AffinityMode(settings.numa_binding))
-        cpus = binding._get_validated_logical_cpus_to_bind_to(gpu_index=gpu, numa_options=options)
+        cpus_of = binding._get_validated_logical_cpus_to_bind_to
+        # Newer versions of torch have renamed this keyword.
+        is_newer = "device_index" in inspect.signature(cpus_of).parameters
+        index: dict[str, Any] = {"device_index" if is_newer else "gpu_index": gpu}
+        cpus = cpus_of(**index, numa_options=options)
         for thread in os.listdir("/proc/self/task"):  # looking up the GPU has started some
             os.sched_setaffinity(int(thread), cpus)
     except Exception as error:  # torch raises many types for a missing GPU or sysfs entry

@@ -1,6 +1,5 @@
 """torchrun's options and variables, compared with torch's own parser."""
 
-import argparse
 import os
 from pathlib import Path
 
@@ -31,7 +30,8 @@ VALUES = {
 OPTIONS = [
     action
     for action in torchrun.get_args_parser()._actions
-    if action.option_strings and not isinstance(action, argparse._HelpAction)
+    # These two print something about the torchrun command itself, and launch nothing.
+    if action.option_strings and action.dest not in ("help", "print_completion")
 ]
 
 
@@ -119,7 +119,7 @@ def test_numa_binding_uses_the_cpus_that_torch_chooses(monkeypatch):
     bound = {}
     monkeypatch.setattr(os, "sched_setaffinity", bound.__setitem__)
     monkeypatch.setattr(
-        binding, "_socket_get_logical_cpus_to_bind_to", lambda gpu_index: {10 + gpu_index}
+        binding, "_socket_get_logical_cpus_to_bind_to", lambda device_index: {10 + device_index}
     )
     monkeypatch.setattr(binding, "_raise_if_binding_invalid", lambda **_: None)
     devices.bind_to_numa_node()
