@@ -7,6 +7,7 @@ because it would run beside all later tests of the same process.
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import os
 import platform
 import signal
@@ -43,6 +44,10 @@ with suppress(ModuleNotFoundError):
     import tqdm
 
     tqdm.tqdm.monitor_interval = 0
+
+# Loaders in pytest's own process fork their workers, which is quick and lets a dataset be a closure.
+# The scripts that tests launch keep Python's default, forkserver, unless they choose otherwise.
+multiprocessing.set_start_method("fork", force=True)
 
 GRACE_S = 2.0  # a killed process takes a moment to go
 

@@ -11,8 +11,6 @@ permissions:
 
 env:
   NEWEST: "1"
-  # The newest torch needs a newer Python than .venv has by default.
-  PYTHON: python3.13
 
 jobs:
   tests:
@@ -20,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: python:3.13-bookworm
+      image: python:3.14-bookworm
       # Tests make network namespaces and mounts, and their killed jobs leave orphans to be reaped.
       options: --privileged --init --shm-size=8g
       volumes:

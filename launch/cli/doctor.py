@@ -78,8 +78,7 @@ def show_doctor(script: str | None = None) -> int:
 
 
 def _versions() -> Iterator[Finding]:
-    old = sys.version_info < (3, 11)
-    yield Finding("missing" if old else "ok", "python", platform.python_version())
+    yield Finding("ok", "python", platform.python_version())
     yield Finding("ok", "ftrain", ftrain.__version__)
     for package in _PACKAGES:
         try:

@@ -44,8 +44,10 @@ def compile_script(path: str) -> types.CodeType:
 
 def _fresh_main(program: Program) -> types.ModuleType:
     main = program.main or types.ModuleType("__main__")
-    vars(main).update(__builtins__=builtins, __annotations__={})
+    vars(main)["__builtins__"] = builtins
     sys.modules["__main__"] = main
+    # A worker that was not forked knows the script's classes under this name, and sends them so.
+    sys.modules["__mp_main__"] = main
     return main
 
 
@@ -64,7 +66,8 @@ def _run_script(program: Program) -> None:
     main = _fresh_main(program)
     main.__file__ = path
     main.__loader__ = SourceFileLoader("__main__", path)
-    vars(main)["__cached__"] = None
+    if sys.version_info < (3, 15):
+        vars(main)["__cached__"] = None
     exec(program.code or compile_script(program.argv[0]), vars(main))
 
 

@@ -24,6 +24,12 @@ def is_fetching_item(frame: FrameType) -> bool:
     return _running_operation(frame) == "FOR_ITER"
 
 
+def is_ending_loop(frame: FrameType) -> bool:
+    """Whether the frame discards the iterator of a ``for`` loop because it has no more items."""
+    code = frame.f_code.co_code
+    return frame.f_lasti >= 2 and dis.opname[code[frame.f_lasti - 2]] == "END_FOR"
+
+
 def is_dropping_iterator(frame: FrameType) -> bool:
     """Whether the frame's current instruction pops a value off the interpreter's stack.
 
@@ -33,7 +39,7 @@ def is_dropping_iterator(frame: FrameType) -> bool:
 
 
 def _running_operation(frame: FrameType) -> str:
-    # Python 3.12 may point behind the instruction, into the cache entries that follow it.
+    # A frame may point behind the instruction, into the cache entries that follow it.
     code = frame.f_code.co_code
     offset = frame.f_lasti
     while dis.opname[code[offset]] == "CACHE":
@@ -84,8 +90,8 @@ def loop_targets(frame: FrameType) -> Iterator[str]:
                 break
             if not operation.opname.startswith("STORE_"):
                 continue
-            # Since Python 3.13, one instruction may store two variables, or store one and load
-            # another.  That load is already part of the loop's body.
+            # One instruction may store two variables, or store one and load another.  That load is
+            # already part of the loop's body.
             names = operation.argval if isinstance(operation.argval, tuple) else (operation.argval,)
             yield from names[: operation.opname.count("STORE_")]
             if "LOAD" in operation.opname:
@@ -121,7 +127,7 @@ def owners_of_attribute(code: CodeType, name: str) -> Iterator[str]:
     for owner, load in pairwise(dis.get_instructions(code)):
         if load.argval != name or not load.opname.startswith("LOAD_"):
             continue
-        # Python 3.11 has no instruction for super(), so any call's result may be that.
+        # Code that rebinds `super` calls it like a function, so any call's result may be that.
         may_be_super = load.opname == "LOAD_SUPER_ATTR" or owner.opname == "CALL"
         yield "super" if may_be_super and "super" in code.co_names else str(owner.argval)
 

@@ -83,6 +83,9 @@ def class_definition(kind: type) -> list[object]:
         for key, member in vars(kind).items()
         if isinstance(member, FunctionType) or (key[:2] != "__" and key not in vars(abc.ABC))
     }
+    # The function that evaluates the annotations has the class's whole namespace in its closure,
+    # including what Python and pickle cache there later.
+    members.pop("__annotate_func__", None)
     return [name, kind.__bases__, members]
 
 

@@ -94,16 +94,7 @@ def global_variables(frame: FrameType) -> dict[str, Any]:
 
 def local_variables(frame: FrameType) -> dict[str, Any]:
     """A copy of the frame's local variables."""
-    frames_copy = frame.f_locals
-    variables = dict(frames_copy)
-    # Before Python 3.13, reading f_locals leaves a copy in the frame, which keeps tensors alive
-    # after the script has dropped them.  Clear it, unless the script holds it from locals().
-    # The three references are the frame's, ours, and the argument of getrefcount().
-    is_unshared = sys.getrefcount(frames_copy) <= 3
-    if type(frames_copy) is dict and is_function(frame) and is_unshared:
-        for name in local_names(frame):
-            frames_copy.pop(name, None)
-    return variables
+    return dict(frame.f_locals)
 
 
 def local_names(frame: FrameType) -> tuple[str, ...]:

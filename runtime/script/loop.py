@@ -202,7 +202,7 @@ def how_left(head: Place | None) -> tuple[Reason, Place | None]:
         return Reason.EXCEPTION, None
     place = Place(frame.f_code, frame.f_lasti)
     # At the head of an inner loop, only an error can drop this loop's generator.
-    if place == head:
+    if place == head or bytecode.is_ending_loop(frame):
         return Reason.ITERATOR, place
     if bytecode.is_dropping_iterator(frame):
         return Reason.UNCLEAR if bytecode.is_leaving_except_clause(frame) else Reason.BREAK, place

@@ -456,7 +456,7 @@ def test_a_flush_that_fails_in_an_unforeseen_way_is_refused_and_the_next_is_trie
                 manager.link.send(Flush(v(step), fence=1))
                 refused = manager.expect(FlushRefused)
                 assert refused.asked == v(step)
-                assert "ValueError: embedded null byte" in refused.reason
+                assert "ValueError: mkdir: embedded null character" in refused.reason
         manager.drain()
         assert [text.split(" ")[:2] for text in manager.notices] == [["step", "1"], ["step", "2"]]
 

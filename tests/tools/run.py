@@ -248,7 +248,7 @@ def main():
         default=Path(tempfile.gettempdir(), "ftrain-tools"),
         help="for the environments and runs; default: %(default)s",
     )
-    add("--python", default="3.12", help="a version or a path, for uv; default: %(default)s")
+    add("--python", default="3.14", help="a version or a path, for uv; default: %(default)s")
     add("--reuse", action="store_true", help="keep an earlier call's environment and reference")
     add("--stop", action="store_true", help="instead of a kill, stop the job and launch it again")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for ftrain")

@@ -39,7 +39,7 @@ def _layers(command):
     """The modules of each image on which the next one is built."""
     libraries = os.environ["WARM_START_LIBRARIES"].split(";")
     if command[:1] == ["-c"]:  # only the servers of forked_script.py and benchmarks/
-        is_server = command[1].startswith("from multiprocessing.forkserver import main")
+        is_server = "from multiprocessing.forkserver import main" in command[1]
         preloads = "'pytest'" in command[1] or "'torch'" in command[1]
         return libraries if is_server and preloads else []
     if command and os.path.basename(command[0]) == "ftrain":

@@ -58,7 +58,7 @@ _CLOSE_TIMEOUT_S = 1.0  # for delivering the last frames when the lane is closed
 # A connection is writable only while the kernel has less unsent data than this. The limit is small,
 # because data in one connection's buffer can't be moved to a faster one.
 _UNSENT_BYTES = 64 * 1024
-_TCP_NOTSENT_LOWAT = 25  # Linux's option for that limit, which `socket` names from Python 3.12 on
+_TCP_NOTSENT_LOWAT = 25  # Linux's option for that limit, which conda's `socket` module lacks
 # The bounds of the interval at which the sender checks what its connections have delivered.
 _CHECK_S_MIN = 0.001
 _CHECK_S_MAX = 0.01

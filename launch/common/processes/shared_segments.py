@@ -4,6 +4,8 @@ Python's resource tracker would do that, but it is killed with the rank's proces
 that stays can stop every restart: MosaicML Streaming takes it for another job that uses its cache
 directory.  So each segment that a rank's processes create, and leave to the tracker, gets a
 symbolic link beside it, with the agent in its name and the segment's inode number as its target.
+
+Named semaphores count as segments.  Each queue of a DataLoader has some, unless workers are forked.
 """
 
 from __future__ import annotations
@@ -30,8 +32,11 @@ def mark_segments(agent_pid: int) -> None:
     owner = f"agent-{_pid_namespace()}-{agent_pid}"
     created: dict[str, int] = {}  # inode numbers; a segment that is only opened is another's
 
-    def marker(name: str) -> Path:
-        return _FOLDER / f".{name.lstrip('/')}.{owner}"
+    def file_name(name: str, rtype: str) -> str:
+        return ("sem." if rtype == "semaphore" else "") + name.lstrip("/")
+
+    def marker(name: str, rtype: str) -> Path:
+        return _FOLDER / f".{file_name(name, rtype)}.{owner}"
 
     def noting_open(shm_open: Any, path: str, flags: int, mode: int = 0o777) -> Any:
         descriptor = shm_open(path, flags, mode=mode)
@@ -40,15 +45,18 @@ def mark_segments(agent_pid: int) -> None:
         return descriptor
 
     def marking_register(register: Any, name: str, rtype: str) -> None:
-        if (inode := created.pop(name, None)) is not None:
-            with suppress(OSError):
-                marker(name).unlink(missing_ok=True)
-                marker(name).symlink_to(str(inode))
+        inode = created.pop(name, None)
+        with suppress(OSError):
+            if rtype == "semaphore":  # only its creator registers it
+                inode = (_FOLDER / file_name(name, rtype)).stat().st_ino
+            if inode is not None:
+                marker(name, rtype).unlink(missing_ok=True)
+                marker(name, rtype).symlink_to(str(inode))
         register(name, rtype)
 
     def unmarking_unregister(unregister: Any, name: str, rtype: str) -> None:
         with suppress(OSError):
-            marker(name).unlink()
+            marker(name, rtype).unlink()
         unregister(name, rtype)
 
     patches = Patches(SHARED_MEMORY)

@@ -26,9 +26,8 @@ _paused = False  # a reader has disabled the collector
 def read_stack(thread: int, read: Callable[[FrameType | None], _T]) -> _T:
     """What ``read`` makes of the thread's innermost frame.  It must not keep a frame.
 
-    Python 3.11 creates frame objects on demand, and that can start a garbage collection.  Its
-    finalizers may let the thread return from the frame meanwhile, and the process then crashes
-    or deadlocks.
+    The garbage collector is off meanwhile.  Its finalizers would run in the reading thread, and
+    could let the other thread return from the frame in the middle of the read.
     """
     global _paused
     with _reading:

@@ -14,6 +14,7 @@ import pytest
 import torch
 from torch import nn
 from torch.autograd.profiler_legacy import profile
+from torch.jit._trace import trace
 
 from ftrain.comms.files.handoff import Handoff
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan
@@ -179,7 +180,7 @@ def written(model):
 
 def traced(model):
     weight = model[0].weight.detach()
-    function = torch.jit.trace(lambda x: x + weight.t()[:, 0], torch.ones(1), check_trace=False)
+    function = trace(lambda x: x + weight.t()[:, 0], torch.ones(1), check_trace=False)
     return function(torch.ones(1)), function(torch.ones(1))
 
 

@@ -211,12 +211,14 @@ def test_a_save_gives_torchs_bytes_or_leaves_the_previous_file(zipped):
         torch.save(value, Path("link.pt"), _use_new_zipfile_serialization=zipped)
 
     os.symlink("real.pt", "link.pt")
+    save("other")
+    other = Path("real.pt").read_bytes()
     save(tensor := torch.ones(3))
     plain = Path("real.pt").read_bytes()
     os.chmod("real.pt", 0o640)
     with rank(resume_from="*"):
         save("other")
-        assert torch.load("real.pt", weights_only=True) == "other"
+        assert Path("real.pt").read_bytes() == other
         save(tensor)
         with pytest.raises(TypeError, match="pickle"):
             save(one for one in ())

@@ -198,7 +198,7 @@ def test_the_usual_writes_go_to_private_copies(out):
     assert json.loads(Path("new/deeper/config.json").read_text()) == [1]
     torch.save(torch.ones(1), "old/weights.pt")
     assert torch.load("old/weights.pt", weights_only=True) == 1
-    torch.jit.trace(torch.nn.Identity(), torch.ones(1)).save("old/log")
+    torch.jit._trace.trace(torch.nn.Identity(), torch.ones(1)).save("old/log")
     pyarrow.parquet.write_table(pyarrow.table({"loss": [1.0]}), "old/log")
     assert Path("old/log").read_bytes().startswith(b"PAR1")
     Path("done").touch()

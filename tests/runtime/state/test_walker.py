@@ -113,7 +113,7 @@ def add_a_day_twice(value):
 @pytest.mark.parametrize(
     ("make", "change"),
     [
-        (lambda: torch.jit.script(torch.nn.Linear(2, 2)), lambda v: v.weight.data.add_(1)),
+        (lambda: torch.jit._script.script(torch.nn.Linear(2, 2)), lambda v: v.weight.data.add_(1)),
         (Settings, lambda v: setattr(v, "level", 1)),
         (lambda: array.array("i"), lambda v: v.append(1)),
         (lambda: bytearray(2), lambda v: v.__setitem__(1, 1)),

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-# Without read_stack's precaution, Python 3.11 ends this with a segmentation fault.
+# The finalizers of this garbage release the GIL.
 SCRIPT = """
 import gc, sys, threading, time
 from ftrain.runtime.step.monitor.frames import read_stack
