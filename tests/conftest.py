@@ -45,7 +45,7 @@ with suppress(ModuleNotFoundError):
 
     tqdm.tqdm.monitor_interval = 0
 
-# Loaders in pytest's own process fork their workers, which is quick and lets a dataset be a closure.
+# Loaders in pytest's own process fork their workers. That is quick, and needs no pickling.
 # The scripts that tests launch keep Python's default, forkserver, unless they choose otherwise.
 multiprocessing.set_start_method("fork", force=True)
 

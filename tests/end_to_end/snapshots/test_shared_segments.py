@@ -8,7 +8,7 @@ import pytest
 from launching import launched
 
 SCRIPT = """
-import os, signal
+import multiprocessing, os, signal
 from multiprocessing import resource_tracker
 from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
@@ -20,6 +20,8 @@ opened = SharedMemory("{name}-foreign")
 if attempt == 0:
     kept = SharedMemory("{name}-kept", create=True, size=8)
     resource_tracker.unregister(kept._name, "shared_memory")
+    lock = multiprocessing.Lock()
+    Path("semaphore").write_text(lock._semlock.name)
     os.kill(os.getpid(), signal.SIGKILL)
 resource_tracker.unregister(opened._name, "shared_memory")
 os._exit(0)
@@ -41,6 +43,7 @@ def test_a_restart_finds_only_the_segments_that_were_meant_to_stay(tmp_path):
         assert len(list(tmp_path.glob("attempt-*"))) == 2
         left = {path.name.partition("-")[2] for path in memory.glob(f"*{name}*")}
         assert left == {"foreign", "kept", "made_anew"}
+        assert not list(memory.glob(f"*{(tmp_path / 'semaphore').read_text().lstrip('/')}*"))
     finally:
         for path in memory.glob(f"*{name}*"):
             path.unlink()
