@@ -161,7 +161,11 @@ def summarise(runs: list[Record], steps: int) -> Record:
     }
     discriminating = rise["skip"] >= DISCRIMINATING_NATS
     lower = {
-        arm: [other for other in ARMS if all(map(float.__lt__, final[arm], final[other]))]
+        arm: [
+            other
+            for other in ARMS
+            if all(map(float.__lt__, final[arm], final[other], strict=False))
+        ]
         for arm in ARMS
     }
     return {

@@ -229,7 +229,7 @@ class Ours:
                 try:
                     small = restore(self._state, restoration, 0)
                     other = restoration.small(1)
-                except (CorruptionError, RestoreError):
+                except CorruptionError, RestoreError:
                     said = True
                     continue
             said = said or bool(restoration.damage)
@@ -314,7 +314,7 @@ class Peer:
         """Into tensors, as the format's own load does it."""
         try:
             return False, self._digests(self._load(self._folder / "1"))
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             raise
         except BaseException:  # DCP's is none of Exception's
             return True, None

@@ -80,7 +80,7 @@ def hear(workers: list[Worker], heard: Callable[[Worker, Any], None], timeout_s:
         try:
             while worker.pipe.poll():
                 heard(worker, worker.pipe.recv())
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             worker.over = True
 
 

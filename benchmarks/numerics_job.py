@@ -95,8 +95,8 @@ def clean(steps: int) -> dict[str, Any]:
             losses.append(loss.item())
     half = steps // 2
     return {
-        "overflows": sum(map(float.__gt__, scales, scales[1:])),
-        "scale_increases": sum(map(float.__lt__, scales, scales[1:])),
+        "overflows": sum(map(float.__gt__, scales, scales[1:], strict=False)),
+        "scale_increases": sum(map(float.__lt__, scales, scales[1:], strict=False)),
         "loss_before_change": sum(losses[half - 10 : half]) / 10,
         "loss_after_change": sum(losses[half : half + 10]) / 10,
     }

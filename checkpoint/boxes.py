@@ -39,7 +39,7 @@ class Box:
         """What both have in common; None when that is nothing, or the dimensions differ."""
         if len(self.shape) != len(other.shape):
             return None
-        first = tuple(map(max, self.origin, other.origin))
+        first = tuple(map(max, self.origin, other.origin, strict=False))
         last = [
             min(a + n, b + m)
             for a, n, b, m in zip(self.origin, self.shape, other.origin, other.shape, strict=True)

@@ -11,14 +11,14 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 import torch
 
 from ftrain.comms.errors import SessionError
 
-Stream: TypeAlias = torch.cuda.Stream
-Event: TypeAlias = torch.cuda.Event
+type Stream = torch.cuda.Stream
+type Event = torch.cuda.Event
 
 _SUPPORTED = ("cpu", "cuda", "meta")
 _REGISTER_PORTABLE = 1  # cudaHostRegisterPortable: pinned for every GPU

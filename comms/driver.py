@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Generic
 
 from ftrain.comms.files.background import FileQueue
-from ftrain.comms.protocol.ready import Address, HardT, Machine, Ready
+from ftrain.comms.protocol.ready import Address, Machine, Ready
 
 
-class Driver(Generic[HardT]):
+class Driver[HardT]:
     """Runs one machine: after every input persist, send, perform, in that order, until all is done.
 
     Synchronous, and used from one thread only.  The machine's own inputs (answers to effects) are
@@ -62,7 +61,7 @@ class Driver(Generic[HardT]):
             self._perform(effect)
 
 
-class BackgroundDriver(Driver[HardT]):
+class BackgroundDriver[HardT](Driver[HardT]):
     """A driver in an event loop, whose ``persist`` runs in the thread of :attr:`queue`.
 
     While that blocks, the machine takes inputs, but its messages and effects are held back in

@@ -129,7 +129,7 @@ def _same_shape(raw: Any, value: Any) -> bool:
             name in raw and _same_shape(raw[name], getattr(value, name)) for name in names
         )
     if isinstance(value, (tuple, list, set, frozenset)):
-        return len(raw) == len(value) and all(map(_same_shape, raw, value))
+        return len(raw) == len(value) and all(map(_same_shape, raw, value, strict=False))
     if isinstance(value, dict):
         return len(raw) == len(value) and all(
             isinstance(key, (str, int)) and _same_shape(raw_item, item)

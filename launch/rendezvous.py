@@ -119,7 +119,7 @@ class FtrainRendezvous(RendezvousHandler):
         """End the run; False when the rendezvous store is gone already."""
         try:
             self.set_closed()
-        except (RuntimeError, ConnectionError):
+        except RuntimeError, ConnectionError:
             return False
         return True
 

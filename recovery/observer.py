@@ -259,7 +259,7 @@ def request_stack(pid: int, number: int = STACK_SIGNAL, thread: int = 0) -> bool
         if not int(caught.split()[1], 16) >> (number - 1) & 1:
             return False
         _signal_thread(pid, thread or pid, number)
-    except (FileNotFoundError, ProcessLookupError, StopIteration):
+    except FileNotFoundError, ProcessLookupError, StopIteration:
         return False
     return True
 
@@ -299,7 +299,7 @@ class _Watched:
             raise ProcessLookupError(f"rank {rank}: there is no process {pid}") from None
         try:
             self._fds.append(_open(f"/proc/{pid}/io"))
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             pass  # then I/O is not evidence of life; CPU time still is
 
     def sample(self) -> RankSample:
@@ -362,7 +362,7 @@ class _Watched:
         try:
             whole, main = (_read(fd) for fd in self._fds[:2])
             io_bytes = _io_bytes(_read(self._fds[2])) if len(self._fds) > 2 else 0
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             return _Vitals()  # PermissionError: /proc/<pid>/io of a process that is ending
         state, process_cpu_ns = _stat(whole)
         return _Vitals(state, _stat(main)[1], process_cpu_ns, io_bytes)

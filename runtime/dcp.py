@@ -200,7 +200,7 @@ class FtrainWriter(StorageWriter):
             return data
 
         def write() -> FileRecord:
-            parts = map(checked, tensors, segments)
+            parts = map(checked, tensors, segments, strict=False)
             encoded = encode_tree(small, "the state")
             return self._store.write_tensors(order.fence, identity, image, parts, encoded)
 

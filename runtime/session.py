@@ -205,7 +205,7 @@ class Session:
         """
         return SharedSteps(self._steps(), self._left_shared_steps)
 
-    def _steps(self) -> Generator[tuple[int, Any], None, None]:
+    def _steps(self) -> Generator[tuple[int, Any]]:
         lifecycle = self._lifecycle
         if self._iterating:
             raise SessionError("session.steps() is already being iterated: use one loop")

@@ -499,7 +499,7 @@ class SnapshotClient:
         try:
             while True:
                 self._handle_unrequested(*self._receive(0.0))
-        except (TimeoutError, PeerLostError):
+        except TimeoutError, PeerLostError:
             return
         finally:
             self._lock.release()
@@ -606,7 +606,7 @@ class SnapshotClient:
                 message, fds = self._receive(0.0)
                 self._handle_unrequested(message, fds)
             task, fds = self._finish_tasks.popleft()
-        except (TimeoutError, PeerLostError, StateError):
+        except TimeoutError, PeerLostError, StateError:
             return None
         finally:
             self._lock.release()
@@ -773,7 +773,7 @@ class SnapshotClient:
         try:
             self._socket.settimeout(max(0.001, deadline_s - time.monotonic()))
             self._socket.send(message)
-        except (TimeoutError, PeerLostError):
+        except TimeoutError, PeerLostError:
             self._disconnect()
             raise PeerLostError(f"{UNAVAILABLE}: it does not read at {self._path}") from None
 

@@ -55,7 +55,7 @@ def _chunks(image: Image) -> Iterator[tuple[ChunkId, int]]:
     """Yield the ID and the offset of each chunk of a snapshot, or nothing if its header is bad."""
     try:
         header = sealed_header(image.view, "")
-    except (CorruptionError, StateError):
+    except CorruptionError, StateError:
         return
 
     layout = header.layout

@@ -52,7 +52,7 @@ def _head(image: Image) -> memoryview:
     """Return a snapshot's header, index and chunk table, or only the header if that is damaged."""
     try:
         return image.view[: sealed_header(image.view, "").layout.small_offset]
-    except (CorruptionError, StateError):
+    except CorruptionError, StateError:
         return image.view[:PAGE_BYTES]
 
 

@@ -433,7 +433,7 @@ class PeerLink:
                     )
                 warned = True
                 retry_s = _RETRY_S_MAX
-            except (FtrainError, OSError):
+            except FtrainError, OSError:
                 pass  # either the peer comes back, or a new group replaces this link
             await asyncio.sleep(retry_s)
             retry_s = min(2 * retry_s, _RETRY_S_MAX)

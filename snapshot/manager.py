@@ -783,7 +783,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     sock.settimeout(_SETUP_S_MAX)
     try:
         setup, fds = sock.receive()
-    except (PeerLostError, TimeoutError):
+    except PeerLostError, TimeoutError:
         return 1  # the agent has closed the connection, or sent no Setup
     if not isinstance(setup, Setup) or len(fds) != len(setup.taken):
         raise RemoteProtocolError("the first message to a snapshot manager has to be its Setup")

@@ -218,7 +218,7 @@ class SlotStore:
             fd = memfd_create(f"ftrain-rank{rank}-slot{slot}")
         try:
             allocate(fd, nbytes, self.progress.advance, self.numa_nodes.get(rank, -1))
-        except (MemoryShortError, OSError):
+        except MemoryShortError, OSError:
             os.close(fd)
             raise
         return fd
@@ -482,7 +482,7 @@ class SlotStore:
         view = self.view(rank, slot).toreadonly()
         try:
             header = sealed_header(view, f"slot {slot} of rank {rank}")
-        except (CorruptionError, StateError):
+        except CorruptionError, StateError:
             return view
         return view[: header.layout.total_bytes]
 
@@ -490,7 +490,7 @@ class SlotStore:
         """Return the small image made from a sealed slot, or ``b""`` if the slot is damaged."""
         try:
             return small_image(self.reader(rank, slot))
-        except (CorruptionError, StateError):
+        except CorruptionError, StateError:
             return b""
 
     def _record_from_header(self, rank: int, slot: int) -> Held | None:
@@ -539,7 +539,7 @@ class SlotStore:
         try:
             reader = self.reader(rank, slot)
             reader.require(run_id=self.run_id, rank=rank)
-        except (CorruptionError, StateError, KeyError):
+        except CorruptionError, StateError, KeyError:
             return None
         return reader if reader.whole else None
 

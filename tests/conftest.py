@@ -134,7 +134,7 @@ def _parent(pid: int) -> int:
     """The parent's pid; 0 for a process that has ended."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")  # a name is any bytes
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     state, parent = stat.rpartition(")")[2].split()[:2]
     return 0 if state in "ZX" else int(parent)
@@ -145,7 +145,7 @@ def _is_ours(pid: int) -> bool:
     try:
         environment = Path(f"/proc/{pid}/environ").read_bytes()
         command = Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return False
     if b"multiprocessing.resource_tracker" in command:  # one per process, by design
         return False
@@ -156,7 +156,7 @@ def _is_foreign(pid: int) -> bool:
     """Whether a process has an environment, which it lacks during an exec, and not ours."""
     try:
         environment = Path(f"/proc/{pid}/environ").read_bytes()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return False
     return bool(environment) and SESSION.encode() not in environment
 
@@ -182,7 +182,7 @@ def processes() -> set[str]:
         elif parent and (parent == os.getpid() or _is_ours(int(entry))):
             try:
                 command = Path(f"/proc/{entry}/cmdline").read_bytes().replace(b"\0", b" ")
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 continue
             if int(entry) == forkserver._forkserver._forkserver_pid:  # type: ignore[attr-defined]
                 continue  # one per process, by design; started again when it ended

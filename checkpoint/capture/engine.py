@@ -705,7 +705,7 @@ class CaptureEngine:
         """Return a request to finish a dead rank's image, if the slots' owner has sent one."""
         try:
             return self._slots.poll()
-        except (FtrainError, OSError):
+        except FtrainError, OSError:
             return None
 
     def _finish_for_dead_rank(self, request: FinishRequest) -> None:

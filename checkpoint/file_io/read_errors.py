@@ -13,13 +13,10 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from ftrain.comms.errors import CorruptionError, RunDirectoryError
 from ftrain.comms.files import strict_path
 from ftrain.comms.host.process import NO_DESCRIPTOR
-
-_T = TypeVar("_T")
 
 RETRY_S = 60.0  # of pauses between the attempts at one read
 _LOCAL_RETRY_S = 0.1  # a disk has retried a bad sector itself
@@ -38,7 +35,7 @@ _DAMAGE = frozenset(
 _LOCAL_TYPES = frozenset({"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "overlay"})
 
 
-def retrying(path: Path, read: Callable[[], _T]) -> _T:
+def retrying[T](path: Path, read: Callable[[], T]) -> T:
     """The result of ``read``, which is repeated after errors that may pass; raises OSError."""
     paused_s, pause_s = 0.0, _PAUSE_S_MIN
     while True:

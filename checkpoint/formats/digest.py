@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import xxhash
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 DIGEST_BYTES = 16
 NO_DIGEST = bytes(DIGEST_BYTES)

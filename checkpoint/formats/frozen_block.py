@@ -44,7 +44,7 @@ def block_offset(slot: memoryview, block: memoryview) -> int:
     try:
         sealed = read_record(bytes(slot[RECORD_BYTES:PAGE_BYTES]), "a slot")
         header = sealed or read_record(bytes(slot[:RECORD_BYTES]), "a slot")
-    except (CorruptionError, StateError):
+    except CorruptionError, StateError:
         return 0
     if header is None:
         return 0

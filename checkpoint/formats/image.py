@@ -30,7 +30,7 @@ from ftrain.comms.protocol.messages import Held, Share
 from ftrain.comms.wire import BAD_INPUT
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 
 class ImageWriter:

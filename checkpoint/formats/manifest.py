@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 
@@ -39,7 +39,6 @@ MANIFEST_BYTES_MAX = 16 * 1024 * 1024
 DIRECT_KEY = "direct"  # in a manifest's `extra`: it was uploaded from memory, and is on no disk
 BEST_KEY = "best_step"  # there, and in a rank's small state: the trainer's best step so far
 _Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-_T = TypeVar("_T", bound="DataclassInstance")
 _Digest = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
 
 
@@ -339,12 +338,12 @@ def _content(path: Path) -> bytes:
     return content
 
 
-def decode_record(path: Path, kind: type[_T]) -> _T:
+def decode_record[T: "DataclassInstance"](path: Path, kind: type[T]) -> T:
     """What :func:`encode_record` made; raises as :func:`decode_manifest`."""
     return _decode(str(path), _content(path), kind)
 
 
-def _decode(where: str, content: bytes, kind: type[_T]) -> _T:
+def _decode[T: "DataclassInstance"](where: str, content: bytes, kind: type[T]) -> T:
     try:
         found = msgspec.json.decode(content, type=kind)
     except BAD_INPUT as error:
@@ -421,7 +420,7 @@ def _size(path: Path) -> int | None:
     """Size of a plain file in a plain folder; None: there is none."""
     try:
         folder, file = retrying(path, lambda: (path.parent.lstat(), path.lstat()))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise unreadable(path, error) from None

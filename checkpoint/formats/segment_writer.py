@@ -36,7 +36,7 @@ from ftrain.checkpoint.scatter import copy_bytes
 from ftrain.comms.errors import StateError
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,7 +52,7 @@ from ftrain.comms.files.background import briefly
 from ftrain.comms.protocol.messages import VersionId
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 _T = TypeVar("_T")
 # A chunk is downloaded whole.  On another number of ranks a reader needs only a part of each

@@ -83,7 +83,7 @@ def _refuse_another(
     """StateError if something else is published there: none of its files may be replaced."""
     try:
         there = decode_manifest(target.directory / f"{version.fence}/{version.step}.json")
-    except (FileNotFoundError, CorruptionError):
+    except FileNotFoundError, CorruptionError:
         return
     mine = {record.rank: record.digest for record in there.files}
     for rank in ranks:
@@ -142,7 +142,7 @@ def _is_right(path: Path, planned: RawCopy, progress: Callable[[int], None]) -> 
         return False
     try:
         SegmentReader(file, planned.tail.digest).verify(lambda nbytes: progress(0))
-    except (CorruptionError, StateError):
+    except CorruptionError, StateError:
         return False
     finally:
         file.close()

@@ -282,7 +282,7 @@ class Place:
         )
 
 
-def _unless_missing(read: Callable[[str], _A], name: str) -> _A | None:
+def _unless_missing[A](read: Callable[[str], A], name: str) -> A | None:
     try:
         return read(name)
     except FileNotFoundError:

@@ -143,7 +143,7 @@ def _same_content(place: Place, name: str, source: SegmentReader) -> FileRecord 
         return None
     try:
         there = SegmentReader(file)
-    except (CorruptionError, StateError):
+    except CorruptionError, StateError:
         return None
     finally:
         file.close()

@@ -88,7 +88,7 @@ from ftrain.comms.files import strict_path
 from ftrain.comms.protocol.messages import LostStage, VersionId
 
 if TYPE_CHECKING:
-    from typing_extensions import Buffer
+    from collections.abc import Buffer
 
 _T = TypeVar("_T")
 _log = logging.getLogger("ftrain.checkpoint")

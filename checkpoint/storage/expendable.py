@@ -156,7 +156,7 @@ class RoomMaker:
         try:
             if not candidate.delete():
                 return False
-        except (OSError, FtrainError):  # the save reports the full disk
+        except OSError, FtrainError:  # the save reports the full disk
             return False
         self.deleted.append(candidate.name)
         self._tell(f"the disk is full, so ftrain has deleted {candidate.name}")

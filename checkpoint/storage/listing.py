@@ -62,7 +62,7 @@ def read_marks(directory: Path) -> Marks:
     path = directory / MARKS_NAME
     try:
         content = read_plain(path, MANIFEST_BYTES_MAX)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         content = None
     except OSError as error:
         raise RunDirectoryError(f"{path} can't be read: {error.strerror}") from None

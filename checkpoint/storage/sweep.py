@@ -131,5 +131,5 @@ def _sweep_leftovers(
 def _run_of(manifest: Path) -> str | None:
     try:
         return decode_manifest(manifest).run_id
-    except (FileNotFoundError, CorruptionError, StateError):
+    except FileNotFoundError, CorruptionError, StateError:
         return None

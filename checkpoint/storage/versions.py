@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from ftrain.checkpoint.formats.manifest import PublishedVersion
 from ftrain.checkpoint.formats.segment_reader import SegmentReader
@@ -21,26 +21,24 @@ from ftrain.checkpoint.protocol.marks import Mark, MarkKind, Marks
 from ftrain.checkpoint.protocol.retention import Retention, VersionKey
 from ftrain.comms.errors import CorruptionError, RunDirectoryError, UsageError
 
-_V = TypeVar("_V", bound=PublishedVersion)
-_V_co = TypeVar("_V_co", bound=PublishedVersion, covariant=True)
 _NAMED_MAX = 20  # steps in an error
 
 Files = Sequence[SegmentReader | CorruptionError]  # of all ranks; an error where one can't be used
 
 
 @dataclass(frozen=True, slots=True)
-class Damaged(Generic[_V_co]):
+class Damaged[V: PublishedVersion]:
     """A version whose manifest can be read, but whose files are not there as it says."""
 
-    version: _V_co
+    version: V
     damage: str  # describes the first problem
 
 
 @dataclass(frozen=True, slots=True)
-class Marked(Generic[_V_co]):
+class Marked[V: PublishedVersion]:
     """A complete version that is not resumed or exported by default."""
 
-    version: _V_co
+    version: V
     mark: Mark
 
     def __str__(self) -> str:
@@ -48,20 +46,20 @@ class Marked(Generic[_V_co]):
 
 
 @dataclass(frozen=True, slots=True)
-class Survey(Generic[_V_co]):
+class Survey[V: PublishedVersion]:
     """What a store holds."""
 
-    versions: tuple[_V_co, ...]  # complete, of the history, unmarked; newest first by (fence, step)
-    hidden: tuple[_V_co, ...]  # complete, published by what was over, or never granted
-    damaged: tuple[Damaged[_V_co], ...]
+    versions: tuple[V, ...]  # complete, of the history, unmarked; newest first by (fence, step)
+    hidden: tuple[V, ...]  # complete, published by what was over, or never granted
+    damaged: tuple[Damaged[V], ...]
     problems: tuple[str, ...]  # a message for each that does not count, the newest version's first
     fence: int  # highest that anything is filed under; 0: nothing is
     granted: int = 0  # newest that was begun; 0: none was
-    marked: tuple[Marked[_V_co], ...] = ()  # newest first
-    incomplete: tuple[_V_co, ...] = ()  # of the history, but without some stages; newest first
+    marked: tuple[Marked[V], ...] = ()  # newest first
+    incomplete: tuple[V, ...] = ()  # of the history, but without some stages; newest first
 
     @property
-    def needing_rebuild(self) -> tuple[_V_co, ...]:
+    def needing_rebuild(self) -> tuple[V, ...]:
         """The incomplete ones that are newer than every complete one.  Each is among ``problems``,
         for all readers that can't rebuild a stage."""
         newest = self.versions[0].key if self.versions else (-1, -1)
@@ -74,7 +72,7 @@ class Survey(Generic[_V_co]):
         return tuple(problem for problem in self.problems if problem not in expected)
 
     @property
-    def passed_over(self) -> tuple[Marked[_V_co], ...]:
+    def passed_over(self) -> tuple[Marked[V], ...]:
         """The marked ones that are newer than every version that can be resumed."""
         newest = self.versions[0].key if self.versions else (-1, -1)
         return tuple(one for one in self.marked if one.version.key > newest)
@@ -92,7 +90,7 @@ class Survey(Generic[_V_co]):
         learning = [one for one in earlier if one.step < step and one.overflows_since is None]
         return frozenset(version.key for version in (learning or earlier)[:1])
 
-    def best_of(self, version: PublishedVersion) -> _V_co | None:
+    def best_of(self, version: PublishedVersion) -> V | None:
         """The checkpoint of ``version``'s best step; None if it has none, or that one is lost."""
         return next((one for one in self.versions if one.step == version.best_step), None)
 
@@ -108,7 +106,7 @@ class Survey(Generic[_V_co]):
         return recent | {one.version.key for one in self.marked if one.version.key not in unsound}
 
     @property
-    def superseded(self) -> tuple[_V_co, ...]:
+    def superseded(self) -> tuple[V, ...]:
         """The hidden ones, once nobody can need them: the newest epoch has a version of its own.
 
         What it only goes on from may be removed at any time by a sweep that knows the hidden ones
@@ -118,7 +116,7 @@ class Survey(Generic[_V_co]):
         return tuple(v for v in self.hidden if v not in self.unrecorded) if own else ()
 
     @property
-    def unrecorded(self) -> tuple[_V_co, ...]:
+    def unrecorded(self) -> tuple[V, ...]:
         """The hidden checkpoints after the newest record: not superseded, their record was lost."""
         return tuple(version for version in self.hidden if version.fence > self.granted)
 
@@ -175,15 +173,15 @@ class VersionStore(Protocol):
         """Delete versions: the manifests first, so that nobody can find them."""
 
 
-def survey_of(
+def survey_of[V: PublishedVersion](
     name: str,
-    found: Iterable[tuple[_V, str]],
+    found: Iterable[tuple[V, str]],
     fences: Mapping[int, Fence],
     latest: Fence | None,
     problems: Iterable[str],
     highest: int,
     marks: Marks | None = None,
-) -> Survey[_V]:
+) -> Survey[V]:
     """Build the :class:`Survey` of the store ``name``.
 
     ``found`` pairs each checkpoint with the damage to its files (or ""); ``problems`` are any
@@ -191,10 +189,10 @@ def survey_of(
     highest that anything is filed under.
     """
     marks = marks or Marks()
-    marked: list[Marked[_V]] = []
-    shown: list[_V] = []
-    hidden: list[_V] = []
-    damaged: list[Damaged[_V]] = []
+    marked: list[Marked[V]] = []
+    shown: list[V] = []
+    hidden: list[V] = []
+    damaged: list[Damaged[V]] = []
     for version, damage in sorted(found, key=lambda pair: pair[0].key, reverse=True):
         in_history = bool(latest and version.fence in fences and latest.shows(version.version))
         if damage:
@@ -238,7 +236,7 @@ def _incomplete_text(version: PublishedVersion) -> str:
     return f"the checkpoint of step {version.step} is {version.incompleteness}"
 
 
-def find_version(survey: Survey[_V], name: str, step: int | None) -> _V:
+def find_version[V: PublishedVersion](survey: Survey[V], name: str, step: int | None) -> V:
     """The newest checkpoint of the history, or that of ``step``, which may be a marked one.
 
     Raises RunDirectoryError if there is no checkpoint, UsageError if there are only others.

@@ -110,12 +110,12 @@ class FileQueue:
                 self._changed.notify_all()
 
 
-async def off_loop(work: Callable[..., _T], *arguments: object) -> _T:
+async def off_loop[T](work: Callable[..., T], *arguments: object) -> T:
     """The result of a blocking call, which gets a thread of its own."""
     return await asyncio.wrap_future(in_background(partial(work, *arguments)))
 
 
-def briefly(work: Callable[[], _T], otherwise: _T, timeout_s: float | None = None) -> _T:
+def briefly[T](work: Callable[[], T], otherwise: T, timeout_s: float | None = None) -> T:
     """The result of a blocking call, or ``otherwise`` after ``timeout_s``, by default ``BRIEF_S``.
 
     That is also the result if no thread can be started, as when memory is short.
@@ -130,14 +130,14 @@ def briefly(work: Callable[[], _T], otherwise: _T, timeout_s: float | None = Non
         return otherwise
 
 
-def in_background(work: Callable[[], _T]) -> Future[_T]:
+def in_background[T](work: Callable[[], T]) -> Future[T]:
     """Run ``work`` in a thread that, unlike an executor's, does not delay the process's exit."""
-    future = Future[_T]()
+    future = Future[T]()
     threading.Thread(target=_complete, args=(future, work), name="ftrain-io", daemon=True).start()
     return future
 
 
-def _complete(future: Future[_T], work: Callable[[], _T]) -> None:
+def _complete[T](future: Future[T], work: Callable[[], T]) -> None:
     if future.set_running_or_notify_cancel():
         try:
             future.set_result(work())

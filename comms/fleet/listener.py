@@ -172,7 +172,7 @@ class Listener:
             sock = on_error.enter_context(listen_tcp(format_address(host, 0)))
             self._listening_sockets.append(sock)
         port, *extra_ports = (sock.getsockname()[1] for sock in self._listening_sockets)
-        return [access.address(port), *map(format_address, extra_hosts, extra_ports)]
+        return [access.address(port), *map(format_address, extra_hosts, extra_ports, strict=False)]
 
     def _accept(self, listening_socket: socket.socket) -> None:
         """Accept connections until the listener is closed; this is an accept thread's loop."""
@@ -216,7 +216,7 @@ class Listener:
         try:
             agreement = self._authenticate(connection)
             self._serve(connection, agreement)
-        except (FtrainError, OSError):  # the peer has disconnected, or is not of this fleet
+        except FtrainError, OSError:  # the peer has disconnected, or is not of this fleet
             pass
         finally:
             # Unregister before closing, or another thread might shut down a reused descriptor.

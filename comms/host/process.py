@@ -123,7 +123,7 @@ def start_ticks(pid: int) -> int:
     """When ``pid`` started, in ticks since boot, to detect reuse; ProcessLookupError if gone."""
     try:
         return int(stat_fields(pid)[19])
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         raise ProcessLookupError(f"there is no process {pid}") from None
 
 
@@ -192,7 +192,7 @@ def usable_cores(root: Path = Path("/")) -> int:
             try:
                 text = " ".join((directory / name).read_text() for name in names)
                 quota, period = map(int, text.split())
-            except (OSError, ValueError):  # not there, or "max"
+            except OSError, ValueError:  # not there, or "max"
                 continue
             if quota > 0:
                 cores = min(cores, max(1, quota // period))

@@ -154,6 +154,6 @@ def read_result(telemetry_fd: int, epoch: int) -> RestartCheck | None:
     encoded = data[_TAG.size :][: _TAG.unpack_from(data)[0]]
     try:
         check = msgspec.msgpack.decode(encoded, type=RestartCheck)
-    except (msgspec.DecodeError, UnicodeDecodeError):  # none yet, or it is being written
+    except msgspec.DecodeError, UnicodeDecodeError:  # none yet, or it is being written
         return None
     return check if check.epoch == epoch else None

@@ -292,6 +292,6 @@ def _unpack_identity(data: bytes) -> Identity | None:
         run_id, rest = rest[1 : 1 + rest[0]], rest[1 + rest[0] :]
         role = rest[1 : 1 + rest[0]]
         identity = Identity(run_id.decode(), role.decode(), node, incarnation)
-    except (struct.error, IndexError, UnicodeDecodeError, LocalProtocolError):
+    except struct.error, IndexError, UnicodeDecodeError, LocalProtocolError:
         return None
     return identity if _pack_identity(identity) == data else None

@@ -9,18 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from ftrain.comms.protocol.messages import Notice
 
 Address = Hashable
 """Where a message goes: a node number, or a role such as ``"coordinator"``."""
 
-HardT = TypeVar("HardT")
-
 
 @dataclass(frozen=True, slots=True)
-class Ready(Generic[HardT]):
+class Ready[HardT]:
     """Everything the driver has to do now, in this order. False when there is nothing."""
 
     hard_state: HardT | None = (
@@ -40,7 +38,7 @@ class Announce:
     notice: Notice
 
 
-class Machine(Protocol[HardT]):
+class Machine[HardT](Protocol):
     """A pure protocol machine."""
 
     def tick(self) -> None:

@@ -237,7 +237,7 @@ def _leader_of(directory: Path) -> Leader | None:
         leader = msgspec.json.decode((directory / "leader").read_bytes(), type=Leader)
     except FileNotFoundError:
         return None  # the first one ever holds the lock, and has not written its address yet
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise _damaged(directory / "leader") from None
     # Between a new leader's number and its address the file tells of the one before.
     return leader if leader.term == _newest_term(directory) else None

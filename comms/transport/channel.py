@@ -280,7 +280,7 @@ class Channel:
                 self._socket.shutdown(socket.SHUT_WR)
                 while True:  # closing over unread bytes would reset the stream under the peer
                     await self.receive()
-        except (TimeoutError, OSError, ProtocolError):
+        except TimeoutError, OSError, ProtocolError:
             pass
         finally:
             self.close()
@@ -481,7 +481,7 @@ class Server:
             return
         try:
             sock, _ = self._listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return
         except OSError:
             # Out of descriptors: the connection stays in the kernel's queue; asking for it again
@@ -519,7 +519,7 @@ class Server:
                 sock, agreement = await _authenticate(sock, handshake, self._encrypt)
             self._tasks[task] = sock
             tune(sock)
-        except (FtrainError, OSError):  # TimeoutError is an OSError
+        except FtrainError, OSError:  # TimeoutError is an OSError
             self.refused += 1
             return
         finally:
@@ -527,7 +527,7 @@ class Server:
         async with Channel(sock, agreement) as channel:
             try:
                 await self._handler(channel)
-            except (PeerLostError, ProtocolError):
+            except PeerLostError, ProtocolError:
                 pass
 
     def _ended(self, task: asyncio.Task[None]) -> None:

@@ -103,7 +103,7 @@ class LocalSocket:
                 socket.send_fds(self._socket, [data], list(fds))
             else:
                 self._socket.send(data)
-        except (BlockingIOError, TimeoutError):
+        except BlockingIOError, TimeoutError:
             raise TimeoutError("the local peer does not read its messages") from None
         except OSError as error:
             raise PeerLostError(f"the local peer is gone: {error.strerror}") from None
@@ -120,7 +120,7 @@ class LocalSocket:
             except ConnectionResetError:
                 # Said once, and before what the peer still sent: the queue is behind it.
                 data, fds, whole = _read_packet(self._socket)
-        except (BlockingIOError, TimeoutError):
+        except BlockingIOError, TimeoutError:
             raise TimeoutError("no message came from the local peer") from None
         except OSError as error:
             raise PeerLostError(f"the local peer is gone: {error.strerror}") from None
@@ -130,7 +130,7 @@ class LocalSocket:
             if not data:
                 raise PeerLostError("the local peer closed the connection")
             message = wire.decode(data)
-        except (RemoteProtocolError, PeerLostError):
+        except RemoteProtocolError, PeerLostError:
             close_all(fds)
             raise
         if not isinstance(message, Enclosure):

@@ -179,7 +179,7 @@ class SharedPort:
     def _accept(self, listener: socket.socket) -> None:
         try:
             sock, _ = listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return
         except OSError:  # no descriptors left: the kernel keeps the connection meanwhile
             time.sleep(_PAUSE_S)

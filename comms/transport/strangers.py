@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import socket
-from typing import Generic, TypeVar
-
-_T = TypeVar("_T")
 
 
-class Strangers(Generic[_T]):
+class Strangers[T]:
     """Unauthenticated connections, by the address that they come from.
 
     Room is made at the expense of the address with the most connections.  So a flood from one
@@ -16,13 +13,13 @@ class Strangers(Generic[_T]):
     """
 
     def __init__(self) -> None:
-        self._sources: dict[_T, str] = {}
-        self._by_source: dict[str, dict[_T, None]] = {}  # oldest first
+        self._sources: dict[T, str] = {}
+        self._by_source: dict[str, dict[T, None]] = {}  # oldest first
 
     def __len__(self) -> int:
         return len(self._sources)
 
-    def add(self, connection: _T, source: str, limit: int) -> list[_T]:
+    def add(self, connection: T, source: str, limit: int) -> list[T]:
         """Count a connection, or move it to another source; returns those to close for it."""
         self.discard(connection)
         dropped = []
@@ -33,7 +30,7 @@ class Strangers(Generic[_T]):
         self._by_source.setdefault(source, {})[connection] = None
         return dropped
 
-    def discard(self, connection: _T) -> None:
+    def discard(self, connection: T) -> None:
         """Stop counting a connection that has ended or is authenticated."""
         source = self._sources.pop(connection, None)
         if source is not None:

@@ -182,5 +182,5 @@ def open_gpu_memory(timeout_s: float, notify: Callable[[str, str], None]) -> Gpu
     """Create a :class:`GpuMemory`; None on a host without NVML."""
     try:
         return GpuMemory(Nvml(), timeout_s, notify)
-    except (OSError, ImportError):
+    except OSError, ImportError:
         return None

@@ -9,7 +9,6 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from ftrain.comms.environment import inherited_environment
 from ftrain.comms.files.background import FileQueue
@@ -26,24 +25,22 @@ _IDLE = (Phase.IDLE, Phase.STOPPED)
 # A phase that begins with a reading: before ranks start, at their first step, and after a failure.
 _READ_AT = (*_IDLE, Phase.FORKING, Phase.RUNNING, Phase.FINISHING, Phase.PARKED)
 
-_State = TypeVar("_State", GpuState, PortState)
 
-
-class Source(Generic[_State]):
+class Source[State: (GpuState, PortState)]:
     """Devices of one kind, with a thread of their own so that a hanging query delays no other."""
 
     def __init__(
         self,
         name: str,
-        read: Callable[[], dict[str, _State]],
+        read: Callable[[], dict[str, State]],
         close: Callable[[], None] = lambda: None,
     ) -> None:
         self._name, self._close = name, close
-        self._read: Callable[[], dict[str, _State]] = read
+        self._read: Callable[[], dict[str, State]] = read
         self._thread = FileQueue("ftrain-hardware")
         self._queued = self._idle = False
-        self.first: dict[str, _State] = {}  # the first reading of each device
-        self.newest: dict[str, _State] = {}
+        self.first: dict[str, State] = {}  # the first reading of each device
+        self.newest: dict[str, State] = {}
         self.events: dict[HardwareFinding, None] = {}  # in order
 
     def request(self, done: Callable[[], None], *, idle: bool) -> None:
@@ -70,7 +67,7 @@ class Source(Generic[_State]):
         if self._thread.delay_s > _NO_ANSWER_S:
             yield HardwareFinding("no_answer", self._name, "does not answer")
 
-    def _take(self, devices: dict[str, _State], done: Callable[[], None]) -> None:
+    def _take(self, devices: dict[str, State], done: Callable[[], None]) -> None:
         for name, state in devices.items():
             self.events |= dict.fromkeys(state.events(name, self.newest.get(name, state)))
             self.first.setdefault(name, state)

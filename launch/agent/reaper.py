@@ -247,7 +247,7 @@ def pending_status(pid: int) -> int:
     """
     try:
         return int(stat_fields(pid)[49]) if is_exiting(pid) else 0
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 
@@ -266,5 +266,5 @@ def _kill_group(pid: int, number: int = signal.SIGKILL) -> None:
     """Signal the process group that ``pid`` led, if it led one."""
     try:
         os.killpg(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return  # PermissionError: only a zombie of another user is left

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ftrain.checkpoint.interval import Interval
 from ftrain.launch.common.run_files.events import (
@@ -36,8 +36,6 @@ OBSERVED_EVENTS = (
     RunningEvent,
     WrittenEvent,
 )
-
-_Event = TypeVar("_Event", bound=Event)
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +156,7 @@ class Observed(Protocol):
     def count_troubles(self, counts: Mapping[str, int]) -> None: ...
 
 
-def _newer(stored: _Event | None, logged: _Event | None) -> _Event | None:
+def _newer[EventT: Event](stored: EventT | None, logged: EventT | None) -> EventT | None:
     if stored is None or logged is None:
         return stored or logged
     return logged if logged.wall_s > stored.wall_s else stored

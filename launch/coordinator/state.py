@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from ftrain._compat import moved_names
 from ftrain.checkpoint.protocol.retention import VersionKey
@@ -24,16 +23,14 @@ from ftrain.recovery.protocol.membership.records import MembershipHard, StepDown
 from ftrain.recovery.protocol.membership.replay import Rewind
 from ftrain.recovery.protocol.repair import RepairState
 
-_Value = TypeVar("_Value")
-
 
 @dataclass(frozen=True)
-class StateFile(Generic[_Value]):
+class StateFile[Value]:
     """Describes one JSON file of the coordinator's state."""
 
     # The file's name, and the type that its content is validated against.
     name: str
-    value_type: type[_Value]
+    value_type: type[Value]
 
     # A synced file survives a power cut.  Any other may be stale or damaged after one.
     synced: bool = False

@@ -76,7 +76,7 @@ def coordinator_up(directory: Path) -> bool:
         pid = int((directory / PID_FILE).read_text())
         command = Path(f"/proc/{pid}/cmdline")
         return stat_fields(pid)[0] != "T" and b"ftrain.launch.coordinator" in command.read_bytes()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

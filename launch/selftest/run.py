@@ -147,7 +147,7 @@ class Selftest:
         others_wait = False
         try:
             self._hosts.meet(self._request, self._config, self._directories.secret, self._say)
-        except (UsageError, StoppedWaiting, KeyboardInterrupt):
+        except UsageError, StoppedWaiting, KeyboardInterrupt:
             others_wait = not self._hosts.first  # for this host's next attempt, with this secret
             raise
         except PeerLostError:

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -22,8 +22,6 @@ METADATA_ENDPOINT = "http://169.254.169.254"
 _TOKEN_S = 6 * 3600
 _GOOGLE_MAINTENANCE_S = 3600.0  # for machines with GPUs
 _AZURE_FIRST_ANSWER_S = 120.0  # the first request turns Scheduled Events on
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +175,7 @@ def _azure_notice(event: _ScheduledEvent, answer: Answer) -> CloudNotice | None:
     return CloudNotice(cause, math.inf if left_s is None else time.monotonic() + left_s)
 
 
-def _decode(answer: Answer, kind: type[_T]) -> _T:
+def _decode[T](answer: Answer, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(answer.text(), type=kind)
     except BAD_INPUT:

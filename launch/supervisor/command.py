@@ -70,7 +70,7 @@ class Command(ExitStack):
             with self._channel.makefile("rb") as stream:
                 job = FoundJob(**json.loads(stream.readline()))
             self._channel.sendall(b"+")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise FtrainError(f"`{self.name}` has ended while it started its job") from None
         return job
 

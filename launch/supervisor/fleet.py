@@ -306,7 +306,7 @@ class FleetSupervisor:
             return False
         try:
             pasts = [past for n in codes if (past := read_status(self._directory(n)).past)]
-        except (FtrainError, OSError):
+        except FtrainError, OSError:
             return False
         return any(all(one.durable_step >= past.step for past in pasts) for one in pasts)
 

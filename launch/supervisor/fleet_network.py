@@ -96,7 +96,7 @@ def _is_public(host: str) -> bool:
     """Whether ``host`` may be on the internet; a name that is unknown here counts."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return True
     addresses = (ipaddress.ip_address(str(entry[4][0]).partition("%")[0]) for entry in found)
     return any(all(address not in network for network in _PRIVATE) for address in addresses)

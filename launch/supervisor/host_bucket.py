@@ -80,7 +80,7 @@ class HostBucket:
             return ""
         try:
             step = await asyncio.wait_for(off_loop(self._leave, generation), _LOOK_S)
-        except (FtrainError, TimeoutError):
+        except FtrainError, TimeoutError:
             return self.known_resume()
         return self._resume_text(step)
 

@@ -106,5 +106,5 @@ def _parse(path: str, data: bytes) -> Answer:
             response.begin()
             body = response.read().decode()
             return Answer(path, response.status, body, response.getheader("Date", ""))
-    except (HTTPException, ValueError, OverflowError):
+    except HTTPException, ValueError, OverflowError:
         raise MetadataError(f"an incomplete or malformed answer for {path}") from None

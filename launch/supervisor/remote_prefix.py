@@ -68,7 +68,7 @@ async def open_prefix(
                     " from the older local one"
                 )
             await off_loop(remember_downloaded)
-        except (FtrainError, asyncio.CancelledError):
+        except FtrainError, asyncio.CancelledError:
             await lease.renew(OwnerState.RELEASED)
             raise
     return holder.token

@@ -206,7 +206,7 @@ def ask_node_rank(
             channel.settimeout(_ANSWER_S)
             channel.send(request)
             answer = channel.receive()
-    except (AuthenticationError, UsageError, StoppedWaiting):
+    except AuthenticationError, UsageError, StoppedWaiting:
         raise
     except FtrainError:
         return None

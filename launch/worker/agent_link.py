@@ -262,7 +262,7 @@ class AgentLink:
             with self._sending:
                 self._socket = self._socket or connect_local(self._address, _CONNECT_S)
                 self._socket.send(message)
-        except (FtrainError, OSError):
+        except FtrainError, OSError:
             return False
         return True
 

@@ -122,7 +122,7 @@ class ScriptCache:
                 return False
             edited, self._stamp, self._code = self._stamp is not None, stamp, None
             self._code = compile_script(self.path)
-        except (OSError, SyntaxError, ValueError):
+        except OSError, SyntaxError, ValueError:
             return False  # each rank meets the same error and reports it with its traceback
         return edited
 

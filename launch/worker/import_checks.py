@@ -131,7 +131,7 @@ def watch_reordering(script_variables: set[str]) -> Iterator[list[str]]:
     after = _torch_settings()
     problems += [f"changes torch.{name}" for name in settings if settings[name] != after[name]]
     for name, space, before in namespaces:
-        if not all(map(operator.is_, before.values(), space.values())):
+        if not all(map(operator.is_, before.values(), space.values(), strict=False)):
             changed = (key for key, value in before.items() if space.get(key) is not value)
             problems += [f"replaces {name}.{key}" for key in changed if callable(before[key])]
     for path in _native_libraries() - libraries if script_variables else ():

@@ -86,7 +86,7 @@ def _check(command: Any, program: Sequence[str]) -> None:
             words = [os.fsdecode(word) for word in command]
         else:
             words = shlex.split(os.fsdecode(command))
-    except (TypeError, ValueError):  # the function itself reports what is wrong with it
+    except TypeError, ValueError:  # the function itself reports what is wrong with it
         return
     refuse_launcher(words, program)
 

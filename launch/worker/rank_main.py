@@ -380,7 +380,7 @@ def read_error_file(path: str) -> RankError:
             samples=str(extra.get("samples", "")),
             refused=bool(extra.get("refused")),
         )
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return RankError()
 
 

@@ -89,14 +89,14 @@ def _is_open_output(stream: io.IOBase) -> bool:
         if stream.closed or isinstance(stream, io.BytesIO | io.StringIO):
             return False
         return stream.writable() and (not stream.readable() or stream.seekable())
-    except (ValueError, AttributeError):  # detached, or its constructor failed
+    except ValueError, AttributeError:  # detached, or its constructor failed
         return False
 
 
 def _is_standard(stream: io.IOBase) -> bool:
     try:
         return stream.fileno() <= 2
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return False
 
 

@@ -365,7 +365,7 @@ def _coordinator(pid_file: Path, word: str) -> TargetProcess | None:
         pid = int(pid_file.read_text())
         process = TargetProcess(pid)
         command = Path(f"/proc/{pid}/cmdline").read_bytes()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if os.fsencode(word) in command:
         return process

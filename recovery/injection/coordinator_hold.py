@@ -51,5 +51,5 @@ def is_held(run_dir: Path, node: int = -1) -> bool:
     """Whether the coordinator, or the agent of ``node``, is to stay down at this moment."""
     try:
         return time.time() < float(briefly(_path(run_dir, node).read_text, "0"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False

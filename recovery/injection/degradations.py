@@ -91,7 +91,7 @@ class Degradation(FaultAction):
                     if (seen := await self._armed(process)) is not None:
                         self._facts["node"] = seen.file.node
                         return seen
-                except (asyncio.CancelledError, KeyboardInterrupt):
+                except asyncio.CancelledError, KeyboardInterrupt:
                     self._disarm()
                     raise
 

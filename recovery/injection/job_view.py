@@ -142,7 +142,7 @@ def _map(agent_pid: int, telemetry_fd: int) -> TelemetryPage | None:
     """The page behind another process's descriptor; None when that process is gone."""
     try:
         fd = os.open(f"/proc/{agent_pid}/fd/{telemetry_fd}", os.O_RDWR | os.O_CLOEXEC)
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return None
     try:
         return TelemetryPage(fd)

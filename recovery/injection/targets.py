@@ -81,7 +81,7 @@ def _parent(pid: int) -> tuple[int, str]:
     """Parent and state of a process; state X when it is gone."""
     try:
         state, parent = stat_fields(pid)[:2]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0, "X"
     return int(parent), state
 

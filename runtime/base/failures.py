@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from typing import ParamSpec, TypeVar
 
 from ftrain._compat import moved_names
 from ftrain.comms.errors import FtrainError, UsageError
@@ -13,8 +12,6 @@ from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 from ftrain.runtime.base.transient_errors import Raised, is_transient
 from ftrain.runtime.script.frames import local_variables
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 # These packages connect a rank with the job's own processes, which only a restart brings back.
 _TALK_WITHIN_THE_JOB = ("multiprocessing.", "ftrain.", "torch.distributed.")
 _last: FtrainError | None = None
@@ -28,14 +25,14 @@ def record_errors() -> None:
     _recording = True
 
 
-def recorded(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def recorded[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Remember the function's error until the next recorded call.
 
     ``sys.exit(main())``, where ``main`` catches an error and returns 1, leaves no other trace.
     """
 
     @functools.wraps(function)
-    def call(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
         global _last
         _last = None
         try:

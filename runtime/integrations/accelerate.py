@@ -143,7 +143,7 @@ def _batch_size(data: Any, world_size: int) -> int:
         return 1  # as in the runs that are stored
     try:
         return max(1, int(data.total_batch_size) // world_size)
-    except (AttributeError, TypeError):  # a batch sampler need not have a batch size
+    except AttributeError, TypeError:  # a batch sampler need not have a batch size
         return 1
 
 

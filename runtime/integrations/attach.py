@@ -6,7 +6,7 @@ import inspect
 import pkgutil
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.base.failures import recorded
@@ -22,7 +22,6 @@ from ftrain.runtime.integrations.interface import (
 from ftrain.runtime.integrations.registry import adapter_for, all_adapters, function_adapter
 from ftrain.runtime.integrations.versions import check_version
 
-_Trainer = TypeVar("_Trainer")
 _Call = Callable[..., Any]
 _MARK = "_ftrain_attached"  # an attribute, because a trainer need not be hashable
 _first = ""
@@ -31,15 +30,15 @@ _functions: set[str] = set()  # that are attached, as their adapters name them
 
 
 @recorded
-def attach(
-    trainer: _Trainer,
+def attach[Trainer](
+    trainer: Trainer,
     *,
     override_hyperparameters: bool = False,
     config: Any = None,
     replicas: str | None = None,
     shard_data: bool | None = None,
     **objects: Any,
-) -> _Trainer:
+) -> Trainer:
     """Make a trainer fault-tolerant, and return it.
 
     ::
@@ -63,7 +62,7 @@ def attach(
     """
     if (for_function := function_adapter(trainer, all_adapters())) is not None:
         attachment = Attachment(config, override_hyperparameters, objects, replicas, shard_data)
-        return cast("_Trainer", partial(connect_function(for_function, attachment), trainer))
+        return cast("Trainer", partial(connect_function(for_function, attachment), trainer))
     adapter = adapter_for(type(trainer), all_adapters())
     if adapter is None and inspect.isfunction(trainer):
         raise SessionError(

@@ -89,7 +89,7 @@ def exists(path: str) -> bool:
         return bool(files.exists(path))
     try:
         os.lstat(path)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return False
     return True
 

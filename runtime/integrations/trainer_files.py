@@ -84,7 +84,7 @@ class Journal:
         self._file, self._launch = folder / JOURNAL_NAME, launch
         try:
             self._content = msgspec.json.decode(self._file.read_bytes(), type=_Content)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             self._content = _Content()
         self.written_by = self._content.launch
         self.moved: dict[str, str] = {}  # where undo() has put each complete checkpoint

@@ -40,7 +40,7 @@ class ArgumentChange:
         """Both values, if they are numbers."""
         try:
             before, after = (float(one[-1].rpartition("=")[2]) for one in (self.before, self.after))
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return None
         return before, after
 

@@ -194,7 +194,7 @@ class ScriptScanner:
             self._read_bytes += len(source)
             self._unsearched.append(tree)
             self._follow_block(tree.body, name, package)
-        except (OSError, SyntaxError, ValueError, RecursionError):
+        except OSError, SyntaxError, ValueError, RecursionError:
             # If the file really has an error, the ranks will report it.
             self._end_unknown()
 
@@ -287,7 +287,7 @@ def _find_specs(name: str) -> Iterator[ModuleSpec]:
     top, *rest = name.split(".")
     try:
         spec = importlib.util.find_spec(top)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return
     prefix = ""
     while spec is not None:
@@ -310,7 +310,7 @@ def _missing_requirements(library: str) -> list[str]:
     """
     try:
         lines = [] if library in sys.modules else importlib.metadata.requires(library) or []
-    except (ImportError, OSError, ValueError):  # it has no metadata under this name
+    except ImportError, OSError, ValueError:  # it has no metadata under this name
         return []
     names = (re.split(r"[^\w-]", line)[0].replace("-", "_") for line in lines if ";" not in line)
     return [name for name in names if name not in sys.modules]

@@ -47,7 +47,7 @@ def parse(text: str | bytes) -> ast.Module:
 def _parse_or_empty(text: str) -> ast.Module:
     try:
         return parse(text)
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         # The user is editing the file.
         return parse("")
 

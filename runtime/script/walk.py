@@ -17,11 +17,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, repeat
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ftrain.runtime.script.budget import Budget
-
-_Node = TypeVar("_Node")
 
 
 def id_of_value(node: tuple[str, Any]) -> int:
@@ -29,7 +27,7 @@ def id_of_value(node: tuple[str, Any]) -> int:
     return id(node[1])
 
 
-class Walk(Generic[_Node]):
+class Walk[Node]:
     """Iterates over ``roots``, and over the children that the caller passes to :meth:`add`.
 
     A *node* is whatever the caller adds: an object, or for example a (name, object) pair.
@@ -45,10 +43,10 @@ class Walk(Generic[_Node]):
 
     def __init__(
         self,
-        roots: Iterable[_Node],
+        roots: Iterable[Node],
         budget: Budget,
         *,
-        identify: Callable[[_Node], int] | None = id,
+        identify: Callable[[Node], int] | None = id,
         seen: set[int] | None = None,
         depth_first: bool = False,
     ) -> None:
@@ -60,14 +58,14 @@ class Walk(Generic[_Node]):
         self.depth = 0
 
         # The nodes to visit, each with its depth, and how many were added at each depth.
-        self._pending: deque[tuple[int, _Node]] = deque(zip(repeat(0), roots))
+        self._pending: deque[tuple[int, Node]] = deque(zip(repeat(0), roots))
         self._level_widths: dict[int, int] = {}
 
         # Visited nodes are kept alive, so that no other object gets an id that was seen.
         self.seen = set() if seen is None else seen
-        self._visited: list[_Node] = []
+        self._visited: list[Node] = []
 
-    def __iter__(self) -> Iterator[_Node]:
+    def __iter__(self) -> Iterator[Node]:
         left = self._left
         while self._pending and left.visits > 0:
             self.depth, node = self._pending.popleft()
@@ -82,7 +80,7 @@ class Walk(Generic[_Node]):
             left.visits -= 1
             yield node
 
-    def add(self, children: Iterable[_Node]) -> None:
+    def add(self, children: Iterable[Node]) -> None:
         """Queues ``children`` to be visited, one level below the node that was yielded last.
 
         Children are dropped if that level is too deep for the budget, or has too many nodes.

@@ -16,16 +16,14 @@ from ftrain.runtime.script.loop import Place, loop_head
 Step = tuple[int, Any]
 
 
-class SharedSteps(Generator[Step, None, None]):
+class SharedSteps(Generator[Step]):
     """Behaves as ``steps``, and calls ``on_left`` for a loop whose end does not close that."""
 
-    def __init__(
-        self, steps: Generator[Step, None, None], on_left: Callable[[Place | None], None]
-    ) -> None:
+    def __init__(self, steps: Generator[Step], on_left: Callable[[Place | None], None]) -> None:
         self._steps = steps
         self._on_left = on_left
 
-    def __iter__(self) -> Generator[Step, None, None]:
+    def __iter__(self) -> Generator[Step]:
         return _one_loop(self._steps, weakref.ref(self), self._on_left)
 
     if TYPE_CHECKING:
@@ -41,10 +39,10 @@ class SharedSteps(Generator[Step, None, None]):
 
 
 def _one_loop(
-    steps: Generator[Step, None, None],
+    steps: Generator[Step],
     owner: weakref.ref[SharedSteps],
     on_left: Callable[[Place | None], None],
-) -> Generator[Step, None, None]:
+) -> Generator[Step]:
     head = loop_head()
     try:
         yield from iter(steps.__next__, None)  # unlike `yield from steps`, this never closes them

@@ -526,7 +526,7 @@ class Protector:
         for attempt in range(_TRIES):
             try:
                 return self._encode_once(running, own_row)
-            except (PeerLostError, StateError, CorruptionError):
+            except PeerLostError, StateError, CorruptionError:
                 if attempt == _TRIES - 1:
                     raise
                 self._raise_if_cancelled(running)

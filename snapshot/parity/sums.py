@@ -89,7 +89,7 @@ def damaged_inputs(
 
 def summed_blocks(
     network: Network, record: ParityRecord, request: SumRequest, own: Chunk
-) -> Generator[memoryview, None, None]:
+) -> Generator[memoryview]:
     """Compute the sum that :func:`fetch_sum` has requested, and yield it block by block.
 
     This runs on the decoder, in a sending thread of its :class:`ChunkServer`. ``own`` is the

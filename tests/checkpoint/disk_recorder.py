@@ -59,7 +59,7 @@ class Process(threading.Thread):
         try:
             self._recorder.wait_for_turn(self)
             self._run()
-        except (Killed, FtrainError):
+        except Killed, FtrainError:
             pass
         except BaseException as error:
             self.error = error

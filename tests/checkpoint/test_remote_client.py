@@ -10,7 +10,6 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from image_samples import TOPOLOGY
@@ -49,7 +48,6 @@ from ftrain.comms.protocol.messages import VersionId
 
 S = 60.0  # a deadline that is only there in case
 QUICK = Limits(connect_timeout_s=2, request_timeout_s=5, attempts=3, pause_s=0.05)
-_T = TypeVar("_T", bound=Answer)
 
 
 @pytest.fixture
@@ -66,7 +64,7 @@ def uri(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return s3.uri("bucket/run")
 
 
-def expect(kind: type[_T], answer: Answer) -> _T:
+def expect[T: Answer](kind: type[T], answer: Answer) -> T:
     """An answer of the kind that was asked for."""
     assert isinstance(answer, kind)
     return answer

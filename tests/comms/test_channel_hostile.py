@@ -214,7 +214,7 @@ async def send_through_relay(server: Server, flip: int) -> int:
                 async with await connecting as channel:
                     await channel.send(MESSAGE)
                     await channel.finish(timeout_s / 3)
-            except (OSError, ProtocolError):
+            except OSError, ProtocolError:
                 pass
             there.cancel()
             back.cancel()

@@ -60,7 +60,7 @@ def includes(today, released):
     if isinstance(released, dict):
         return all(key in today and includes(today[key], old) for key, old in released.items())
     if isinstance(released, list):
-        return len(today) == len(released) and all(map(includes, today, released))
+        return len(today) == len(released) and all(map(includes, today, released, strict=False))
     return today == released
 
 

@@ -234,4 +234,4 @@ def test_without_the_launcher_state_that_was_moved_after_the_last_update_is_save
     restored, _, second = session()
     with second:
         assert second.step == 2
-        assert all(map(torch.equal, restored.parameters(), model.parameters()))
+        assert all(map(torch.equal, restored.parameters(), model.parameters(), strict=False))

@@ -165,7 +165,7 @@ def test_scenario_fails_without(call, scenario, monkeypatch):
     for delay_s in DELAYS_S:
         try:
             scenario(delay_s)
-        except (AssertionError, CorruptionError):
+        except AssertionError, CorruptionError:
             assert skipped
             return
     pytest.fail(f"nothing failed without this call, which was left out {len(skipped)} times")

@@ -68,7 +68,7 @@ def has_ended(pid: str) -> bool:
     """Whether a process is gone, or is only waiting for its parent to notice."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

@@ -106,4 +106,4 @@ def test_the_simulation_catches_a_mutant(name):
     names = dict(vars(audit))
     exec(source.replace(old, new), names)
     with pytest.raises(AssertionError):
-        list(map(simulate, range(400), [names["Auditor"]] * 400))
+        list(map(simulate, range(400), [names["Auditor"]] * 400, strict=False))

@@ -101,4 +101,4 @@ class TrustsOneComparison(RepairState):
 @pytest.mark.parametrize("mutant", RepairState.__subclasses__())
 def test_mutants_are_caught(mutant):
     with pytest.raises(AssertionError):
-        list(map(simulate, range(600), [mutant()] * 600))
+        list(map(simulate, range(600), [mutant()] * 600, strict=False))

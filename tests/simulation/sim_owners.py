@@ -89,7 +89,7 @@ class DirectJob:
         for action in [self.restart, *world.random.choices(actions, k=world.random.randint(3, 25))]:
             try:
                 action()
-            except (PrefixLostError, DivergedError):
+            except PrefixLostError, DivergedError:
                 world.outcomes["replaced"] += 1
                 if world.random.random() < 0.5:  # else its other processes have not heard of it
                     return

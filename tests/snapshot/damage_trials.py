@@ -365,5 +365,5 @@ def is_sealed(view: memoryview) -> bool:
     """Whether somebody might take it for a whole image."""
     try:
         return ImageReader(view).state is ImageState.SEALED
-    except (CorruptionError, StateError):
+    except CorruptionError, StateError:
         return False

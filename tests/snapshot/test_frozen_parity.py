@@ -154,7 +154,7 @@ class Group:
                 writer, summer = node.slots.write(record), Summer(engine().engine, before)
                 encode(writer, node.slots.reusable, self.nodes.__getitem__, summer, lambda: None)
                 node.slots.sealed(writer.seal())
-        except (PeerLostError, CorruptionError, StateError):
+        except PeerLostError, CorruptionError, StateError:
             for node in self.nodes:
                 node.slots.drop(round_)
             raise

@@ -501,7 +501,7 @@ def test_nonsense_on_the_local_socket_costs_only_that_connection(tmp_path: Path)
                             stranger.send(second)
                             stranger.settimeout(0.01)
                             stranger.receive()
-                        except (PeerLostError, TimeoutError):
+                        except PeerLostError, TimeoutError:
                             pass
             raw = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             raw.connect(manager.socket_path)

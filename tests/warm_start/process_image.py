@@ -149,7 +149,7 @@ def is_current(path):
         with open(path, "rb") as image:
             times = _contents(image)[1]
         return all(os.stat(name).st_mtime_ns == time for name, time in times.items())
-    except (OSError, ValueError, EOFError):
+    except OSError, ValueError, EOFError:
         return False
 
 

@@ -30,7 +30,7 @@ def _imports_torch(command):
     try:
         with open(command[0], "rb") as script:
             lines = [line for line in script if line.startswith((b"import ", b"from torch"))]
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False
     return any(b" torch" in line for line in lines)
 

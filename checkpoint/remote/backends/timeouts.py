@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import wait
-from typing import TypeVar
 
 from ftrain.comms.files.background import in_background
 
-_T = TypeVar("_T")
 
-
-def within(timeout_s: float, what: str, action: Callable[[], _T]) -> _T:
+def within[T](timeout_s: float, what: str, action: Callable[[], T]) -> T:
     """The result of ``action``.  After a TimeoutError, the action may still complete."""
     future = in_background(action)
     if not wait([future], timeout_s).done:

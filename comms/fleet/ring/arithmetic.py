@@ -87,7 +87,9 @@ class Arithmetic:
             return
 
         if numpy_dtype := _NUMPY_DTYPES.get(self.dtype):
-            arrays = [np.frombuffer(view, numpy_dtype) for view in (left, right, target)]
+            arrays: list[np.ndarray] = [
+                np.frombuffer(view, numpy_dtype) for view in (left, right, target)
+            ]
             _NUMPY_KERNELS[self.reduction](arrays[0], arrays[1], out=arrays[2])
             return
 
@@ -106,7 +108,7 @@ class Arithmetic:
             return
 
         if self.dtype in _NUMPY_DTYPES:
-            values = np.frombuffer(result, _NUMPY_DTYPES[self.dtype])
+            values: np.ndarray = np.frombuffer(result, _NUMPY_DTYPES[self.dtype])
             np.divide(values, values.dtype.type(ranks), out=values)
             return
 

@@ -236,7 +236,7 @@ def read_tcp_state(sockets: Sequence[socket.socket], state: TcpState) -> None:
 
     if readings and len(readings) == len(state.readings):
         previous = map(_Sending._make, state.readings)
-        state.busy_s += sum(map(_busy_s, previous, readings)) / len(readings)
+        state.busy_s += sum(map(_busy_s, previous, readings, strict=False)) / len(readings)
     state.readings = tuple(readings)
 
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -67,7 +67,6 @@ STALL_S = 300.0  # without progress
 _QUIET_S = 2.0  # what takes longer is said
 _MIB = 1 << 20
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP)
-_T = TypeVar("_T", bound=Answer)
 
 Say = Callable[[str], None]
 Spread = Callable[[DurableVersion, Move], Awaitable[FilesByNode]]
@@ -553,7 +552,9 @@ async def _all_here(version: DurableVersion, here: Move) -> FilesByNode:
     return {COORDINATOR: list(await here(range(version.world_size)))}
 
 
-async def _ask(client: StoreClient, request: Request, kind: type[_T], *, moves: bool = False) -> _T:
+async def _ask[T: Answer](
+    client: StoreClient, request: Request, kind: type[T], *, moves: bool = False
+) -> T:
     """The answer; ``moves``: a version is moved, which takes as long as it takes."""
     deadline_s = math.inf if moves else _SMALL_S_MAX
     answer = await client.ask(request, deadline_s, stall_s=STALL_S if moves else None)

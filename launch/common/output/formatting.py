@@ -64,7 +64,7 @@ def parse_size(option: str, text: str) -> int:
 def table_text(rows: Sequence[Sequence[str]]) -> str:
     """Plain columns: a table that is fitted to 80 characters would be cut or wrapped."""
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return "\n".join("  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows)
 
 
 def print_table(rows: Sequence[Sequence[str]]) -> None:

@@ -86,7 +86,7 @@ class ExitProgress:
 def _exit_flags(pid: int) -> int:
     try:
         return int(stat_fields(pid)[6]) & (_PF_EXITING | _PF_SIGNALED)
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 

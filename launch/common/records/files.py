@@ -133,7 +133,7 @@ class RecordFiles:
     def _names_in(self, folder: str) -> list[str]:
         try:
             return [folder + name for name in os.listdir(self.path(folder))]
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
 
     def _current(self, name: str) -> FileCopy | None:

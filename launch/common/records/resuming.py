@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -22,8 +21,6 @@ from ftrain.runtime.extensions.experiment.new_runs import RunEnd
 from ftrain.runtime.extensions.experiment.outputs import Outputs
 from ftrain.runtime.extensions.experiment.records import Record
 from ftrain.runtime.extensions.trackers.logged import forgotten
-
-_T = TypeVar("_T")
 
 
 class _Recovery(msgspec.Struct):
@@ -86,7 +83,7 @@ def _is_finish(record: FileCopy) -> bool:
     return record.name.endswith(".ended") and _decoded(record, _End) == _End(0)
 
 
-def _decoded(record: FileCopy | None, kind: type[_T]) -> _T | None:
+def _decoded[T](record: FileCopy | None, kind: type[T]) -> T | None:
     if record is not None:
         with suppress(*BAD_INPUT):
             return msgspec.json.decode(record.content() or b"", type=kind)

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec import Struct, field
@@ -772,9 +772,6 @@ class FaultRecord(Struct, frozen=True, tag_field="kind", tag="fault_begin"):
     node: int = -1
 
 
-_Record = TypeVar("_Record", StepRecord, FaultRecord)
-
-
 # ---- writing and reading
 
 
@@ -817,7 +814,9 @@ def read_log(path: str | os.PathLike[str]) -> Iterator[Event]:
     return map(parse_event, read_events(path))
 
 
-def read_records(path: str | os.PathLike[str], record: type[_Record]) -> Iterator[_Record]:
+def read_records[Record: (StepRecord, FaultRecord)](
+    path: str | os.PathLike[str], record: type[Record]
+) -> Iterator[Record]:
     """The lines of one kind in a step log or a fault log."""
     for fields in read_events(path):
         with suppress(msgspec.ValidationError):

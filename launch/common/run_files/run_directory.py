@@ -237,7 +237,7 @@ def unusable(path: Path, error: OSError) -> RunDirectoryError:
 def _read(path: Path) -> RunRecord | None:
     try:
         return msgspec.json.decode((path / "run.json").read_bytes(), type=RunRecord)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except BAD_INPUT as error:
         raise RunDirectoryError(

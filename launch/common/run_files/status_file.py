@@ -15,7 +15,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -23,8 +22,6 @@ from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.host.process import is_alive, pid_namespace, start_ticks
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.launch.common.output.host_names import host_name
-
-_T = TypeVar("_T")
 
 FLEET_STATUS_FILE = "status.json"  # of a fleet's coordinator, in its directory
 REFRESH_S = 5.0
@@ -52,10 +49,10 @@ class _Stored(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Status(Generic[_T]):
+class Status[T]:
     """A status file as it was read."""
 
-    content: _T
+    content: T
     host: str
     local: bool  # the reader can inspect the writer's processes
     presence: Presence
@@ -122,7 +119,7 @@ class StatusFile:
         write_atomically(path, msgspec.json.encode(stored))
 
 
-def read_status_file(path: Path, kind: type[_T]) -> Status[_T] | None:
+def read_status_file[T](path: Path, kind: type[T]) -> Status[T] | None:
     """The file, whose content is of ``kind``; None if it is missing or unreadable."""
     for _ in range(2):  # on NFS, a file that was just replaced is stale
         with suppress(OSError, *BAD_INPUT), path.open("rb") as file:

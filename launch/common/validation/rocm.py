@@ -36,6 +36,6 @@ def _hip_version() -> str:
         if spec is None or spec.origin is None:
             return ""
         found = _HIP.search(Path(spec.origin).with_name("version.py").read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return found[1].decode() if found else ""

@@ -617,7 +617,7 @@ def _exists(interface: str) -> bool:
         found: Any = importlib.import_module(module)
         for name in filter(None, path.split(".")):
             found = getattr(found, name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     if isinstance(found, ModuleType) and mentioned:
         return mentioned in (value for value in vars(found).values() if isinstance(value, str))

@@ -98,7 +98,7 @@ def shielded(feature: Feature, around: _Call) -> _Call:
     return with_own_code(call) if feature.key else around
 
 
-def with_own_code(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def with_own_code[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Give a closure its own code object, by which ``torch.compile`` keys graphs and decisions."""
     function.__code__ = function.__code__.replace()
     return function

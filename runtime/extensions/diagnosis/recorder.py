@@ -398,7 +398,7 @@ def _describe_group(pg: Any, device: torch.device) -> _Group | None:
     try:
         backend = backend_for(pg, device).name()
         ranks = dist.get_process_group_ranks(pg)
-    except (RuntimeError, KeyError, ValueError):  # meta tensors, or a group that torch doesn't know
+    except RuntimeError, KeyError, ValueError:  # meta tensors, or a group that torch doesn't know
         return None
     if len(ranks) < 2:
         return None
@@ -428,5 +428,5 @@ def parse_counts(dump: bytes) -> dict[int, tuple[int, int]]:
             )
             for group, row in json.loads(dump)["pg_status"].items()
         }
-    except (KeyError, TypeError, ValueError, AttributeError):
+    except KeyError, TypeError, ValueError, AttributeError:
         return {}

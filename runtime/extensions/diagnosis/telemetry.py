@@ -149,7 +149,7 @@ class RankTelemetry:
             self._hooks = CollectiveHooks(
                 self._recorder, self._timer, self._costs, bool(readable), counted
             )
-        except (AttributeError, RuntimeError):
+        except AttributeError, RuntimeError:
             self._timer.close()
             raise
 

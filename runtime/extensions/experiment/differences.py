@@ -186,7 +186,7 @@ def _follows_size(one: Difference, growth: float) -> bool:
 def _is_same_path(before: str, after: str, directories: tuple[str, str]) -> bool:
     """Whether it is in the same place of another working directory, or was moved."""
     if all(directories):
-        old, new = map(os.path.relpath, (before, after), directories)
+        old, new = map(os.path.relpath, (before, after), directories, strict=False)
         if old == new or not (old.startswith("..") or new.startswith("..")):
             return old == new or os.path.realpath(before) == os.path.realpath(after)
     same_name = os.path.basename(before) == os.path.basename(after)

@@ -62,7 +62,7 @@ def read_end(directory: Path, token: str) -> RunEnd:
     """How the newest launch of the run with this ``token`` has ended."""
     try:
         return RunEnd(_path(directory, token).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return RunEnd.UNKNOWN
 
 

@@ -77,7 +77,7 @@ class Outputs(msgspec.Struct):
         """Empty for a run of an earlier release."""
         try:
             return msgspec.json.decode(Path(directory, FILE).read_bytes(), type=Outputs)
-        except (OSError, msgspec.DecodeError):
+        except OSError, msgspec.DecodeError:
             return Outputs()
 
     def write(self, directory: Path) -> None:

@@ -189,7 +189,7 @@ def read_trainers(directory: str | os.PathLike[str]) -> list[Record]:
     """The copy in a checkpoint directory, oldest first; empty if there is none."""
     try:
         return msgspec.json.decode(Path(directory, FILE).read_bytes(), type=list[Record])
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return []
 
 

@@ -229,7 +229,8 @@ class Pipeline(ModelPart):
         group = ranks.peers or dist.group.WORLD
         if self.replicas == 1:
             # The mesh is this rank alone.  Every rank has to create every rank's group.
-            group = [dist.new_group([rank]) for rank in range(ranks.count)][ranks.own]
+            groups: list[Any] = [dist.new_group([rank]) for rank in range(ranks.count)]
+            group = groups[ranks.own]
         assert group is not None
         return DeviceMesh.from_group(group, self.device.type)
 
@@ -393,7 +394,9 @@ class Pipeline(ModelPart):
                 replicas = list(map(stage_ranks.index, same_shard))
                 self._shards[parameter] = ranks.at(stages, replicas), ranks.at(stages)
         if self.replicas > 1 and self.stages > 1:
-            groups = [dist.new_group(list(of_stage), backend="gloo") for of_stage in ranks.of_stage]
+            groups: list[Any] = [
+                dist.new_group(list(of_stage), backend="gloo") for of_stage in ranks.of_stage
+            ]
             for route in (*self._routes, self._evaluation):
                 route.sharing = groups[self.stage]
 

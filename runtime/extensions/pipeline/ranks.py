@@ -66,7 +66,9 @@ class Ranks:
         The first call creates the group, so all ranks must ask for new groups in the same order.
         """
         if ranks not in self._groups:
-            self._groups[ranks] = dist.new_group(ranks) if 1 < len(ranks) < self.count else None
+            # A rank outside the group gets a placeholder, which it never uses.
+            created: Any = dist.new_group(ranks) if 1 < len(ranks) < self.count else None
+            self._groups[ranks] = created
         return self._groups[ranks]
 
     def gather(self, own: Tensor) -> Tensor:

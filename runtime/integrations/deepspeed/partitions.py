@@ -232,19 +232,38 @@ def _partitions(wrapper: Any) -> Iterator[Partition]:
     match type(wrapper).__name__:
         case "DeepSpeedZeroOptimizer_Stage3":
             yield from map(
-                _stage3_partition, wrapper.fp16_groups, wrapper.fp32_partitioned_groups_flat
+                _stage3_partition,
+                wrapper.fp16_groups,
+                wrapper.fp32_partitioned_groups_flat,
+                strict=False,
             )
         case "DeepSpeedZeroOptimizer":
             masters = wrapper.single_partition_of_fp32_groups
             yield from map(
-                _flat_partition, wrapper.bit16_groups, wrapper.bit16_groups_flat, masters
+                _flat_partition,
+                wrapper.bit16_groups,
+                wrapper.bit16_groups_flat,
+                masters,
+                strict=False,
             )
         case "BF16_Optimizer":
             masters = wrapper.fp32_groups_flat_partition
-            yield from map(_flat_partition, wrapper.bf16_groups, wrapper.bf16_groups_flat, masters)
+            yield from map(
+                _flat_partition,
+                wrapper.bf16_groups,
+                wrapper.bf16_groups_flat,
+                masters,
+                strict=False,
+            )
         case "FP16_Optimizer":
             masters = wrapper.fp32_groups_flat
-            yield from map(_flat_partition, wrapper.fp16_groups, wrapper.fp16_groups_flat, masters)
+            yield from map(
+                _flat_partition,
+                wrapper.fp16_groups,
+                wrapper.fp16_groups_flat,
+                masters,
+                strict=False,
+            )
         case _:
             for group, masters in zip(wrapper.fp16_groups, wrapper.fp32_groups, strict=True):
                 for parameter, master in zip(group, masters, strict=True):

@@ -675,5 +675,5 @@ def _encoded(numbers: Any) -> bytes:
     """Returns the bytes to hash for a number or a list of numbers."""
     try:
         return msgspec.msgpack.encode(numbers)
-    except (OverflowError, TypeError):  # a huge integer, or a complex number
+    except OverflowError, TypeError:  # a huge integer, or a complex number
         return repr(numbers).encode()

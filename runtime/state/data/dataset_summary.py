@@ -231,7 +231,7 @@ class _SourceSampler(_Sampler):
                 size = os.fstat(file.fileno()).st_size
                 parts = (os.pread(file.fileno(), _FILE_BYTES, size * n // 3) for n in range(3))
                 return b"".join((str(size).encode(), *parts))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return b""
 
 

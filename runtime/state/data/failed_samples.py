@@ -106,7 +106,7 @@ def _innermost(dataset: Any, indices: Sequence[Any]) -> tuple[Any, Sequence[Any]
     while True:
         try:
             inner = _inside(dataset, map(operator.index, indices))
-        except (TypeError, IndexError):  # the index itself is wrong, or is no number
+        except TypeError, IndexError:  # the index itself is wrong, or is no number
             inner = None
         if inner is None:
             return dataset, indices

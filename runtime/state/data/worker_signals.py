@@ -102,7 +102,7 @@ def _start_interpreter(
 
 
 def _start_process(start: Callable[[Any], None], process: Any) -> None:
-    target = getattr(process, "_target", None)
+    target: Any = getattr(process, "_target", None)
     is_worker = getattr(target, "__name__", "") == "_worker_loop"  # torch's or torchdata's
     if not is_worker or (process._start_method or multiprocessing.get_start_method()) == "fork":
         start(process)

@@ -41,7 +41,7 @@ def current_name(saved: str) -> str:
 
 def same(objects: Sequence[object], before: Sequence[object]) -> bool:
     """Whether they are the very same objects."""
-    return len(objects) == len(before) and all(map(is_, objects, before))
+    return len(objects) == len(before) and all(map(is_, objects, before, strict=False))
 
 
 def values_in(mappings: Iterable[Mapping[Any, Any]]) -> list[Any]:

@@ -228,7 +228,7 @@ class _Found:
 def _equal(one: Any, other: Any) -> bool:
     try:
         return bool(one == other)
-    except (RuntimeError, ValueError):  # a subclass's context holds an array
+    except RuntimeError, ValueError:  # a subclass's context holds an array
         return False
 
 

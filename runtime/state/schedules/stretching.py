@@ -265,7 +265,7 @@ def _factor(saved: Any) -> float | None:
     """The saved rate of the first group, over its base rate."""
     try:
         return float(saved["_last_lr"][0]) / float(saved["base_lrs"][0])
-    except (LookupError, TypeError, ZeroDivisionError):
+    except LookupError, TypeError, ZeroDivisionError:
         return None
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import chain, compress
 from pathlib import PosixPath
 from types import CodeType, FunctionType
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 import xxhash
@@ -27,7 +27,6 @@ View = Callable[[Any], Collection[Any]]
 """Returns some parts of an object: the same objects in each call, until it changes."""
 
 DICT_VIEWS: tuple[View, ...] = (dict.keys, dict.values)
-_T = TypeVar("_T")
 _SCALAR_IDS = set(map(id, (complex, range, CodeType, PosixPath, torch.dtype)))
 _IMMUTABLE_IDS = {*map(id, (type(None), bool, int, float, str, bytes)), *_SCALAR_IDS}
 _TEXT_MAX = 1 << 16  # a longer string is not kept alive
@@ -182,15 +181,15 @@ def view_class(kind: type) -> Collection[Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Run(Generic[_T]):
+class Run[T]:
     """The result for some consecutive items."""
 
     keys: list[Any]
     watch: Watch
-    result: _T
+    result: T
 
 
-class Runs(Generic[_T]):
+class Runs[T]:
     """Caches results for runs of uniquely keyed items in a sequence that is read repeatedly.
 
     A run that has changed is replaced by shorter ones, and at last by none, so a few volatile items
@@ -199,8 +198,8 @@ class Runs(Generic[_T]):
     """
 
     def __init__(self, *, once: bool = False) -> None:
-        self._runs: dict[Hashable, Run[_T]] = {}  # by their first key
-        self._earlier: dict[Hashable, Run[_T]] = {}
+        self._runs: dict[Hashable, Run[T]] = {}  # by their first key
+        self._earlier: dict[Hashable, Run[T]] = {}
         self._limits: dict[Hashable, int] = {}  # of the length of a new run with that item
         self._next_limits: dict[Hashable, int] = {}
         self._passes = int(once)
@@ -212,8 +211,8 @@ class Runs(Generic[_T]):
         self._passes += 1
 
     def find(
-        self, keys: list[Any], values: list[Any], start: int, holds: Callable[[Run[_T]], bool]
-    ) -> tuple[Run[_T], list[Any]] | None:
+        self, keys: list[Any], values: list[Any], start: int, holds: Callable[[Run[T]], bool]
+    ) -> tuple[Run[T], list[Any]] | None:
         """The run at ``start`` and its watched parts, if it is unchanged and ``holds(run)``."""
         if (run := self._earlier.pop(keys[start], None)) is None:
             return None
@@ -237,7 +236,7 @@ class Runs(Generic[_T]):
         self._next_limits |= _shorter(keys[start:stop])
         return stop
 
-    def add(self, run: Run[_T]) -> None:
+    def add(self, run: Run[T]) -> None:
         """Keep ``run`` for the next pass."""
         self._runs[run.keys[0]] = run
 

@@ -65,7 +65,7 @@ class RunQueue:
         """The seconds that the thread has waited for a core since it started."""
         try:
             return int(os.pread(self._fd, 96, 0).split()[1]) / 1e9
-        except (OSError, IndexError, ValueError):
+        except OSError, IndexError, ValueError:
             return 0.0
 
     def close(self) -> None:

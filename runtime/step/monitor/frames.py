@@ -8,7 +8,6 @@ import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
-from typing import TypeVar
 
 from ftrain.comms.protocol.phases import Where
 from ftrain.runtime.state.loading.barrier import RestoreBarrier
@@ -18,12 +17,11 @@ _RESTORE_BARRIER = RestoreBarrier.wait.__code__.co_filename
 # The files of ftrain's wrappers around torch's waits, whose frames hide no wait.
 wrapper_files: set[str] = set()
 
-_T = TypeVar("_T")
 _reading = threading.Lock()  # one reader must not enable the collector under another
 _paused = False  # a reader has disabled the collector
 
 
-def read_stack(thread: int, read: Callable[[FrameType | None], _T]) -> _T:
+def read_stack[T](thread: int, read: Callable[[FrameType | None], T]) -> T:
     """What ``read`` makes of the thread's innermost frame.  It must not keep a frame.
 
     The garbage collector is off meanwhile.  Its finalizers would run in the reading thread, and

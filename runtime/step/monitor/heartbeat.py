@@ -32,7 +32,7 @@ def collectives_enqueued() -> int:
     try:
         group = current_group(dist.distributed_c10d._get_default_group())
         return int(group._get_sequence_number_for_group()) - _transfers.get(group, 0)
-    except (RuntimeError, AttributeError, ValueError):
+    except RuntimeError, AttributeError, ValueError:
         return -1
 
 

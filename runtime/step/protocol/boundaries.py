@@ -43,9 +43,7 @@ from __future__ import annotations
 
 import copy
 from enum import Enum, auto
-from typing import Generic, NamedTuple, TypeVar
-
-_Description = TypeVar("_Description")
+from typing import NamedTuple
 
 # After a step without an update, more such steps are expected for this many steps.
 _ACCUMULATION_STEPS = 100
@@ -93,7 +91,7 @@ class Deferred(NamedTuple):
     collectives: int
 
 
-class Taken(NamedTuple, Generic[_Description]):
+class Taken[Description](NamedTuple):
     """The result of :meth:`Boundaries.take`: what can be saved when no further step follows.
 
     Args:
@@ -103,19 +101,19 @@ class Taken(NamedTuple, Generic[_Description]):
             and ``description`` are set, the description is that of a substitute.
     """
 
-    description: _Description | None
+    description: Description | None
     captured: bool
     missed: Deferred | None
 
 
-class Boundaries(Generic[_Description]):
+class Boundaries[Description]:
     """Tracks one boundary, the newest that is worth saving, and holds its description if any."""
 
     def __init__(self) -> None:
         self.state = _EMPTY
 
         # The description and its boundary.  It is None exactly in the states without one.
-        self._description: _Description | None = None
+        self._description: Description | None = None
         self._described_step = -1
 
         # The boundary that was deferred last.  The state says whether it still matters.
@@ -156,7 +154,7 @@ class Boundaries(Generic[_Description]):
         self._deferred = Deferred(step, collectives)
         self._description = None
 
-    def describe_quickly(self, step: int, collectives: int, description: _Description) -> None:
+    def describe_quickly(self, step: int, collectives: int, description: Description) -> None:
         """Make ``step`` the tracked boundary, and hold ``description`` as its quick description.
 
         A full description can replace it until the script runs on.  ``collectives`` is the number
@@ -189,7 +187,7 @@ class Boundaries(Generic[_Description]):
             self.state = _EMPTY
             self._description = None
 
-    def describe(self, step: int, description: _Description) -> None:
+    def describe(self, step: int, description: Description) -> None:
         """Store ``description``, the full description of boundary ``step``, replacing any other.
 
         Normally ``step`` becomes the tracked boundary.  But if the tracked boundary is deferred or
@@ -222,7 +220,7 @@ class Boundaries(Generic[_Description]):
         self.state = _EMPTY
         self._description = None
 
-    def take(self) -> Taken[_Description]:
+    def take(self) -> Taken[Description]:
         """Return the tracked boundary's description and status, and reset the state to EMPTY.
 
         The reset ensures that the boundary is saved only once.
@@ -235,7 +233,7 @@ class Boundaries(Generic[_Description]):
 
     # ---- questions
 
-    def set_aside(self) -> Boundaries[_Description]:
+    def set_aside(self) -> Boundaries[Description]:
         """Return a copy of this state machine, from which the boundary can be saved later.
 
         The script will have run on by then.  So in the copy, a deferred boundary is already missed,
@@ -246,7 +244,7 @@ class Boundaries(Generic[_Description]):
         return aside
 
     @property
-    def pending(self) -> _Description | None:
+    def pending(self) -> Description | None:
         """The description that is held for saving, or None.  Unlike :meth:`take`, this keeps it."""
         return self._description
 

@@ -87,7 +87,7 @@ class Donors:
             except PeerLostError as error:
                 self.lost = error
                 self._helpers = [helper for helper in self._helpers if helper is not place]
-            except (StateError, RemoteProtocolError):
+            except StateError, RemoteProtocolError:
                 continue
             else:
                 return readable(context, version, found, place.node, partial(self._fetch, place))

@@ -210,7 +210,7 @@ def _add_saved_ranks(
     for old in range(rank, restoration.world_size, world_size):
         try:
             other = restoration.small(old)
-        except (CorruptionError, RestoreError, StateError):  # the restore itself does not need it
+        except CorruptionError, RestoreError, StateError:  # the restore itself does not need it
             positions.append(None)
             continue
         assert restoration.own is not None

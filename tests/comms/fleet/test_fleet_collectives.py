@@ -37,19 +37,19 @@ def test_scattered_gathered_and_broadcast() -> None:
     with fleets(3) as made:
         whole = [torch.arange(10.0) * one for one in brought(10)]
         parts = [torch.empty(count) for count in (4, 3, 3)]
-        wait(list(map(reduce_scatter, made, whole, parts)))
+        wait(list(map(reduce_scatter, made, whole, parts, strict=False)))
         assert torch.equal(torch.cat(parts), torch.arange(10.0) * 111)
-        wait(list(map(all_gather, made, parts, whole)))
+        wait(list(map(all_gather, made, parts, whole, strict=False)))
         assert all(torch.equal(one, torch.arange(10.0) * 111) for one in whole)
         tensors = brought(10)
-        wait(list(map(broadcast, made, tensors, [1] * 3)))
+        wait(list(map(broadcast, made, tensors, [1] * 3, strict=False)))
         assert all(one.tolist() == [10.0] * 10 for one in tensors)
 
 
 def lose_the_last(made: Sequence[Fleet], begin: Begin) -> list[tuple[FleetHandle, torch.Tensor]]:
     """Once a result has begun to overwrite the first one's tensor; what the others have."""
     tensors = brought(LONG)
-    handles = list(map(begin, made, tensors))
+    handles = list(map(begin, made, tensors, strict=False))
     until(lambda: tensors[0][0] != 1, "the first chunk")
     made[2].close()
     return list(zip(handles, tensors, strict=True))[:2]
@@ -108,7 +108,7 @@ def test_a_result_does_not_fit_into_a_part_of_its_input() -> None:
 def test_what_is_urgent_overtakes(priority: int) -> None:
     with fleets(2, SLOW) as made:
         tensors = brought(LONG, 2)
-        long = list(map(all_reduce, made, tensors))
+        long = list(map(all_reduce, made, tensors, strict=False))
         wait([all_reduce(fleet, torch.ones(8), tag=1, priority=priority) for fleet in made])
         assert (tensors[0][-LONG // 10] == 1) == bool(priority)
         wait(long)
@@ -124,7 +124,7 @@ def test_only_the_first_sum_in_place_takes_memory(shares: bool) -> None:
         """For each member, beside the lanes' chunks; torch's own memory is not traced."""
         tracemalloc.start()
         try:
-            wait(list(map(begin, made, tensors)))
+            wait(list(map(begin, made, tensors, strict=False)))
             return tracemalloc.get_traced_memory()[1] // len(made)
         finally:
             tracemalloc.stop()

@@ -205,7 +205,7 @@ def two_sites(connections=1):
 def sum_up(fleets):
     tensors = [torch.randn(100_000) for _ in fleets]
     total = tensors[0] + tensors[1]
-    for handle in list(map(all_reduce, fleets, tensors)):
+    for handle in list(map(all_reduce, fleets, tensors, strict=False)):
         handle.wait(20)
     assert all(torch.equal(tensor, total) for tensor in tensors)
 

@@ -71,7 +71,7 @@ def test_a_fresh_model_knows_nothing(example: ModuleType) -> None:
     assert loss.item() == pytest.approx(5.545, abs=0.1)
     torch.manual_seed(0)
     again = example.Llama(example.PRESETS["0.5m"])
-    assert all(map(torch.equal, model.parameters(), again.parameters()))
+    assert all(map(torch.equal, model.parameters(), again.parameters(), strict=False))
 
 
 def test_attention_is_causal(example: ModuleType) -> None:

@@ -21,7 +21,7 @@ def newest_step(run_dir: Path) -> int:
     """The newest snapshot that the slots of both ranks hold; 0 while there is no manager."""
     try:
         held = [set(slots(node_file(run_dir), rank)) for rank in range(2)]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0
     return max((version.step for version in held[0] & held[1]), default=0)
 

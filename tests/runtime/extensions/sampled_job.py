@@ -213,7 +213,7 @@ def no_refused_collective_and_none_of_another_thread_is_pending():
     options.rootRank = 5
     try:
         dist.group.WORLD.broadcast([values()], options)
-    except (RuntimeError, ValueError):
+    except RuntimeError, ValueError:
         dist.barrier()
     with step():
         time.sleep(1.1)

@@ -28,7 +28,7 @@ def test_fragments_take_turns_and_never_overlap():
             schedule = Schedule(steps, fragments, steps // fragments, accumulate=2)
             starts = [step for step in range(4 * steps + 1) if schedule.due(step) is not None]
             assert [schedule.due(step) for step in starts] == [*range(fragments)] * 2
-            assert all(map(int.__le__, map(schedule.merge_step, starts), starts[1:]))
+            assert all(map(int.__le__, map(schedule.merge_step, starts), starts[1:], strict=False))
 
 
 def test_layers_are_strided_and_the_rest_evens_out():

@@ -78,7 +78,7 @@ def train(model, data=0, steps=4, epochs=None, each_step=lambda step: None, conf
 
 
 def equal(first, second):
-    return all(map(torch.equal, first.parameters(), second.parameters()))
+    return all(map(torch.equal, first.parameters(), second.parameters(), strict=False))
 
 
 def test_watching_loads_makes_no_module_one_with_a_state_dict_of_its_own():
@@ -91,7 +91,7 @@ def test_other_frozen_weights_are_refused_before_anything_is_restored():
     before = [one.clone() for one in model.parameters()]
     with pytest.raises(ftrain.StateError, match=r"frozen weights model/0\.weight, model/0\.bias"):
         train(model, steps=8)
-    assert all(map(torch.equal, before, model.parameters()))
+    assert all(map(torch.equal, before, model.parameters(), strict=False))
     train(model, steps=8, config=["launch.disabled_features=[fingerprints]"])
     assert torch.equal(model[0].weight, values(0)["weight"])
 

@@ -123,7 +123,7 @@ def same(a: Any, b: Any) -> bool:
     if isinstance(a, dict):
         return type(a) is type(b) and list(a) == list(b) and all(same(a[k], b[k]) for k in a)
     if isinstance(a, list | tuple):
-        return type(a) is type(b) and len(a) == len(b) and all(map(same, a, b))
+        return type(a) is type(b) and len(a) == len(b) and all(map(same, a, b, strict=False))
     return type(a) is type(b) and bool(a == b)
 
 

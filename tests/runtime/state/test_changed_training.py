@@ -70,7 +70,7 @@ def test_what_training_froze_or_unfroze_is_restored(session_of, capsys, after_se
             net[0].requires_grad_(False)
             for step, _ in session.steps():
                 unfreezing(net, optimizer, step)
-    assert all(map(torch.equal, net.parameters(), plain.parameters()))
+    assert all(map(torch.equal, net.parameters(), plain.parameters(), strict=False))
     assert "requires_grad=True of model/0.weight, and the flags of 1" in capsys.readouterr().err
 
 
@@ -127,7 +127,7 @@ def test_a_restore_over_live_state_undoes_the_unfreezing():
         assert (flags(net), len(optimizer.param_groups)) == (trainable, groups)
         for step in range(done, 6):
             unfreezing(net, optimizer, step)
-        assert all(map(torch.equal, net.parameters(), expected.parameters()))
+        assert all(map(torch.equal, net.parameters(), expected.parameters(), strict=False))
 
 
 # ---- schedules

@@ -52,7 +52,7 @@ def calls_for(tensors):
         restore(state, Restoration([ImageReader(image)]), 0)
     finally:
         sys.setprofile(None)
-    assert all(map(torch.equal, *models))
+    assert all(map(torch.equal, *models, strict=False))
     return calls
 
 

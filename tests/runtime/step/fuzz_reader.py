@@ -249,7 +249,7 @@ def main(folder: str, seed: str, seconds: str) -> None:
         try:
             for _ in range(chance.choice((1, 1, 2))):
                 forged = chance.choice(MUTATIONS)(directory, chance) or forged
-        except (ValueError, LookupError, TypeError, OSError):
+        except ValueError, LookupError, TypeError, OSError:
             pass  # a second mutation finds no file that it could read
         began = time.monotonic()
         watch.on = True

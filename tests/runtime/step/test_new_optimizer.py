@@ -49,7 +49,7 @@ def test_it_is_reported_at_its_first_step_and_the_weights_are_saved(kind, net, t
     assert (saved_steps(tmp_path), session.updates) == ([1, 2, 3, 4], 4)
     session_in(tmp_path, resumed, AdamW(resumed[1].parameters())).close()
     assert "without the AdamW that first stepped in step 2" in capsys.readouterr().err
-    assert all(map(torch.equal, resumed.parameters(), net.parameters()))
+    assert all(map(torch.equal, resumed.parameters(), net.parameters(), strict=False))
 
 
 def test_a_probe_does_not_split_the_accumulation_but_takes_over_in_the_end(net, tmp_path, capsys):

@@ -209,7 +209,7 @@ def read_all(pattern, read):
     for path in list(Path("/proc/self").glob(pattern)):
         try:
             yield read(path)
-        except (FileNotFoundError, ProcessLookupError):  # it has just ended
+        except FileNotFoundError, ProcessLookupError:  # it has just ended
             continue
 
 

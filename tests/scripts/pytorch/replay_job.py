@@ -63,7 +63,7 @@ def plain(skipped=(), accumulate=1):
                 continue
             losses = [(model(batch) - batch).square().mean() for batch in batches]
             own = [torch.autograd.grad(loss, parameters) for loss in losses]
-            sums = own if sums is None else list(map(added, sums, own))
+            sums = own if sums is None else list(map(added, sums, own, strict=False))
             if (step + 1) % accumulate == 0:
                 for parameter, one, other in zip(parameters, *sums, strict=True):
                     parameter.grad = one / 2 + other / 2

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
-
-Fault = TypeVar("Fault")
 
 
-def fewest(
+def fewest[Fault](
     faults: Iterable[Fault], fails: Callable[[tuple[Fault, ...]], object]
 ) -> tuple[Fault, ...]:
     """Drop faults, many at once first, as long as those that are left still fail."""

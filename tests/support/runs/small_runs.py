@@ -69,7 +69,7 @@ def slots(node: NodeFile, rank: int) -> dict[VersionId, Path]:
             if f"ftrain-rank{rank}-slot" not in os.readlink(fd):
                 continue
             reader = ImageReader(fd.read_bytes())
-        except (FileNotFoundError, CorruptionError):
+        except FileNotFoundError, CorruptionError:
             continue  # closed meanwhile; never written
         else:
             if reader.state is ImageState.SEALED:

@@ -21,7 +21,7 @@ _STEPS_PER_OCTAVE = 1 << 20  # what a doubling of the rate adds to a score
 _BROKEN_SCORE = -(1 << 50)
 
 
-def measured_rows(
+def measured_rows[Member](
     members: Sequence[Member], rates: Mapping[tuple[Member, Member], float]
 ) -> list[list[float | None]]:
     """Return the matrix for ``members`` from bytes/s by (source, target), with None for gaps."""

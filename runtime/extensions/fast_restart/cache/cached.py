@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from types import ModuleType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 
@@ -32,12 +32,10 @@ from ftrain.runtime.extensions.fast_restart.cache.results import (
 from ftrain.runtime.state.random_state import random_state, set_random_state
 from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
 
-_P = ParamSpec("_P")
-_R = TypeVar("_R")
 _FORMAT = 2  # part of each key, so that a later release computes again what it can't read
 
 
-def cached(function: Callable[_P, _R]) -> Callable[_P, _R]:
+def cached[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Keep a slow set-up function's results in the run directory, for restarts and relaunches.
 
     A call runs again if its arguments, the code or values that it uses, or the files and
@@ -53,10 +51,10 @@ def cached(function: Callable[_P, _R]) -> Callable[_P, _R]:
         )
 
     @functools.wraps(function)
-    def call(*args: _P.args, **kwargs: _P.kwargs) -> _R:
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
         if dependencies.is_watching() or not is_on(CACHED):  # an outer call must see all reads
             return function(*args, **kwargs)
-        result: _R = _Call(function, args, kwargs).result()
+        result: R = _Call(function, args, kwargs).result()
         return result
 
     return call

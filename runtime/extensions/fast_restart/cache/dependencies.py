@@ -333,7 +333,7 @@ def status_stamp(path: str) -> str:
     """A stamp of a file's size and modification time.  A directory's contents are ignored."""
     try:
         status = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return "missing"
     return "directory" if stat.S_ISDIR(status.st_mode) else f"{status.st_size} {status.st_mtime_ns}"
 

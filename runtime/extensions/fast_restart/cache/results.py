@@ -108,7 +108,7 @@ def _as_tensor(value: Any) -> torch.Tensor | None:
         is_usable = value.flags.writeable and (value.flags.c_contiguous or value.flags.f_contiguous)
         try:
             return torch.from_numpy(value if is_usable else value.copy())
-        except (TypeError, ValueError):  # a type that torch lacks
+        except TypeError, ValueError:  # a type that torch lacks
             return None
     return None
 

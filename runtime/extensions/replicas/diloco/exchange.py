@@ -25,7 +25,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import astuple, dataclass, fields, replace
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 import torch
@@ -50,7 +49,6 @@ from ftrain.runtime.extensions.replicas.diloco.protocol.rounds import (
     is_decided,
 )
 
-_T = TypeVar("_T")
 _HEADER_BYTES = 256  # a header is a JSON array, padded with spaces to this length
 _SUM = Arithmetic(Reduction.SUM, torch.float32)
 LOOK_S = 0.005  # the time between checks of whether another group has begun a poll
@@ -330,14 +328,14 @@ def unequal_steps(own: int, theirs: int) -> SessionError:
     )
 
 
-def in_background(work: Callable[[], _T], failed: Callable[[], None]) -> Future[_T]:
+def in_background[T](work: Callable[[], T], failed: Callable[[], None]) -> Future[T]:
     """Run ``work`` in a new thread, and return a future for its result.
 
     If ``work`` raises, that thread also calls ``failed``.  Callers disconnect there, so that the
     other groups need not wait until the training thread looks at the future.  The thread is a
     daemon, because an executor's thread would keep a failed script from exiting.
     """
-    future: Future[_T] = Future()
+    future: Future[T] = Future()
 
     def run() -> None:
         try:

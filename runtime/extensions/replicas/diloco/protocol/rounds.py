@@ -112,7 +112,7 @@ class Effort:
 
     def plus(self, other: Effort) -> Effort:
         """Return the field-by-field sum of this effort and another of the same group."""
-        return Effort(self.group, *map(add, astuple(self)[1:], astuple(other)[1:]))
+        return Effort(self.group, *map(add, astuple(self)[1:], astuple(other)[1:], strict=False))
 
 
 @dataclass(frozen=True, slots=True)
