@@ -63,4 +63,7 @@ def _response(
 
 @cache
 def _tls_context(certificates: str | None) -> ssl.SSLContext:
-    return ssl.create_default_context(cadata=certificates)
+    context = ssl.create_default_context(cadata=certificates)
+    # Python would refuse a private CA without a key usage, which the store's other client accepts.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context

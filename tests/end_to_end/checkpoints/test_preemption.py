@@ -15,19 +15,20 @@ from ftrain.launch.coordinator.features.grace import GraceCheck
 TRAINS = """
 import os, time, torch, ftrain
 from torch.utils.data import DataLoader
-model = torch.nn.Linear(1024, 1024)  # 4 MiB
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-loader, other = (DataLoader(torch.ones(10_000, 1024), num_workers=1) for _ in range(2))
-evaluation = iter(other)
-for step, batch in ftrain.Session(model=model, optimizer=optimizer, data=loader).steps():
-    model(batch + next(evaluation)).sum().backward()
-    if step == 3 and os.path.exists("bug"):
-        while not os.path.exists("go-on"):
-            time.sleep(0.01)
-        raise ValueError("a bug")
-    optimizer.step()
-    optimizer.zero_grad()
-    time.sleep(0.1)
+if __name__ == "__main__":
+    model = torch.nn.Linear(1024, 1024)  # 4 MiB
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    loader, other = (DataLoader(torch.ones(10_000, 1024), num_workers=1) for _ in range(2))
+    evaluation = iter(other)
+    for step, batch in ftrain.Session(model=model, optimizer=optimizer, data=loader).steps():
+        model(batch + next(evaluation)).sum().backward()
+        if step == 3 and os.path.exists("bug"):
+            while not os.path.exists("go-on"):
+                time.sleep(0.01)
+            raise ValueError("a bug")
+        optimizer.step()
+        optimizer.zero_grad()
+        time.sleep(0.1)
 """
 
 

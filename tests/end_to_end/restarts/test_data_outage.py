@@ -37,7 +37,9 @@ WITH_SESSION = """
 import ftrain, torch.distributed as dist
 
 def batches(model, optimizer):
-    loader = torch.utils.data.DataLoader(Rows(), batch_size=None, num_workers=1)
+    loader = torch.utils.data.DataLoader(
+        Rows(), batch_size=None, num_workers=1, multiprocessing_context="fork"
+    )
     session = ftrain.Session(model=model, optimizer=optimizer, data=loader, total_steps=16)
     return (batch for _, batch in session.steps())
 

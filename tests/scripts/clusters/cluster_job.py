@@ -20,7 +20,7 @@ torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(16, 16))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 samples = torch.randn(2, STEPS * 4, 16)[rank]
-loader = DataLoader(samples, batch_size=4, num_workers=1)
+loader = DataLoader(samples, batch_size=4, num_workers=1, multiprocessing_context="fork")
 if "plain" in sys.argv:
     steps = enumerate(loader)
 else:

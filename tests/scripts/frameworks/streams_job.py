@@ -1,6 +1,7 @@
 """Three epochs on a streaming library's loader: in a loop of its own, or under a trainer."""
 
 import atexit
+import multiprocessing
 import os
 import signal
 import sys
@@ -15,6 +16,8 @@ from ftrain.runtime.state.data import replay
 
 sys.path.append(OPTIONS["files"])
 import stream_cases as cases
+
+multiprocessing.set_start_method("fork", force=True)  # the streams can't be pickled
 
 EPOCHS = 3
 replay.RELOADED_MAX = OPTIONS.get("reloaded_max", replay.RELOADED_MAX)

@@ -43,7 +43,8 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
 scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
 data = TensorDataset(inputs, targets)
 sampler = DistributedSampler(data, seed=1)
-loader = DataLoader(data, batch_size=4, sampler=sampler, num_workers=args.workers)
+workers = {"num_workers": args.workers, "multiprocessing_context": "fork"} if args.workers else {}
+loader = DataLoader(data, batch_size=4, sampler=sampler, **workers)
 torch.manual_seed(100 + rank)
 
 

@@ -111,7 +111,12 @@ scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizers["ddp"], 0.9)
 dataset = TensorDataset(torch.randn(2 * BATCHES * world, 4))
 sampler, workers = DistributedSampler(dataset), OPTIONS.get("workers", 0)
 loader = DataLoader(
-    dataset, 2, sampler=sampler, num_workers=workers, persistent_workers=workers > 0
+    dataset,
+    2,
+    sampler=sampler,
+    num_workers=workers,
+    persistent_workers=workers > 0,
+    multiprocessing_context="fork" if workers else None,
 )
 torch.manual_seed(1 + RANK)
 record("set up")

@@ -537,7 +537,9 @@ def forked_child_reads_the_weights(job):
 
 @behaviour
 def data_loader_workers(job):
-    loader = torch.utils.data.DataLoader(range(4), 2, shuffle=True, num_workers=1)
+    loader = torch.utils.data.DataLoader(
+        range(4), 2, shuffle=True, num_workers=1, multiprocessing_context=FORK
+    )
     first = next(batches := iter(loader))
     yield
     return first, list(batches)

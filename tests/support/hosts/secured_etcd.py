@@ -102,6 +102,7 @@ def secured_etcd(folder: Path) -> Iterator[Secured]:
     options = [str(folder / each) if "." in each else each for each in files]
     node = EtcdNode("n0", folder, *options, "--client-cert-auth", scheme="https")
     context = ssl.create_default_context(cafile=str(folder / "ca.pem"))
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the authorities here have no key usage
     context.load_cert_chain(folder / "client.pem", folder / "client.key")
     found = Secured(node, folder, context)
     try:

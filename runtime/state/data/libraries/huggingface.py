@@ -53,11 +53,12 @@ class _Stream(LibraryState):
 
     def _load(self, state: Any) -> None:
         self._iteration = self.part._state_dict
-        stream = self.part if self.stand_in is None else self.stand_in
-        if state is None:
-            stream._starting_state_dict = None
+        if self.stand_in is not None:
+            self.stand_in.load_state_dict(state)
+        elif state is None:
+            self.part._starting_state_dict = None
         else:
-            stream.load_state_dict(state)
+            self.part.load_state_dict(state)
 
     def _settle(self) -> bool:
         begun = self.part._state_dict is not self._iteration

@@ -142,7 +142,8 @@ class _Lane:
         split = importlib.import_module("datasets.distributed").split_dataset_by_node
         self._stream = split(stream, number, lanes, **options)
         self._stream.set_epoch(dataset.epoch)
-        self._stream.load_state_dict(cursor)
+        if cursor is not None:
+            self._stream.load_state_dict(cursor)
         self._samples = iter(self._stream)
 
     def __next__(self) -> Any:
