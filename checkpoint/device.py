@@ -17,8 +17,8 @@ import torch
 
 from ftrain.comms.errors import SessionError
 
-type Stream = torch.cuda.Stream
-type Event = torch.cuda.Event
+Stream = torch.cuda.Stream
+Event = torch.cuda.Event
 
 _SUPPORTED = ("cpu", "cuda", "meta")
 _REGISTER_PORTABLE = 1  # cudaHostRegisterPortable: pinned for every GPU

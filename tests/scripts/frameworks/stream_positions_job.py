@@ -5,6 +5,7 @@ The batches and the warnings go to ``positions.json``."""
 import gc
 import itertools
 import json
+import multiprocessing
 import os
 import sys
 import traceback
@@ -158,4 +159,5 @@ def main():
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork", force=True)  # the streams can't be pickled
     main()
