@@ -58,8 +58,10 @@ train({"checkpoint": {"keep_lats": 1}})
 @pytest.mark.slow
 def test_a_hydra_sweep_gives_each_run_its_directory(tmp_path):
     body = """
-import hydra
+import argparse, hydra
 from hydra.core.config_store import ConfigStore
+# Python 3.14 refuses one of the help texts of Hydra 1.3's command line.
+argparse.ArgumentParser._check_help = lambda *_: None
 ours = {"launch": {"run_dir": "run${every}"}, "checkpoint": {"durable_every_steps": "${every}"}}
 ConfigStore.instance().store("config", {"every": 1, "ftrain": ours})
 ConfigStore.instance().store("default", {"path": "the script's own"}, group="checkpoint")

@@ -1,5 +1,6 @@
 """A Hydra program that opens its W&B run before its trainer, and has a LoRA layer of its own."""
 
+import argparse
 import logging
 import os
 import signal
@@ -11,6 +12,9 @@ import lightning
 import torch
 import wandb
 from hydra.core.hydra_config import HydraConfig
+
+# Python 3.14 refuses one of the help texts of Hydra 1.3's command line.
+argparse.ArgumentParser._check_help = lambda *_: None
 
 
 class LoraLine(lightning.LightningModule):

@@ -3,6 +3,7 @@
 Nothing here knows about restarts, except ``kill``.
 """
 
+import argparse
 import os
 import signal
 from dataclasses import dataclass
@@ -19,6 +20,9 @@ from torch.utils.tensorboard import SummaryWriter
 
 import ftrain
 from ftrain.runtime.extensions.trackers.hooks import tracker_history
+
+# Python 3.14 refuses one of the help texts of Hydra 1.3's command line.
+argparse.ArgumentParser._check_help = lambda *_: None
 
 
 @dataclass
