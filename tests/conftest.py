@@ -286,7 +286,7 @@ def s3(tmp_path: Path, s3_credentials: None) -> Iterator[S3Server]:
 
 @pytest.fixture
 def conditional_s3(tmp_path: Path, s3_credentials: None) -> Iterator[S3Server]:
-    """Like ``s3``, but the server enforces conditional writes, and its objects are not files."""
+    """Like ``s3``, but its objects are not files, and it checks no signatures."""
     from s3_server import ConditionalS3Server
 
     server = ConditionalS3Server(tmp_path / "served")

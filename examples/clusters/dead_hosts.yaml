@@ -57,6 +57,7 @@ spec:
               import json, ssl, time
               from datetime import datetime
               from pathlib import Path
+              from urllib.error import HTTPError
               from urllib.request import Request, urlopen
 
               account = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -82,4 +83,6 @@ spec:
                               print("marked as Failed:", name)
                   except OSError as error:
                       print("trying again:", error)
+                      if isinstance(error, HTTPError):
+                          error.close()
                   time.sleep(20)

@@ -6,6 +6,7 @@ import os
 from contextlib import closing
 
 import pytest
+from mock_store import mock_store
 from s3_server import ConditionalS3Server, Traffic, gateway
 
 from ftrain.checkpoint.remote.place import Place
@@ -67,8 +68,15 @@ def test_enforced_conditions(kind, moto, prefix, tmp_path):
         check_no_update_is_lost(place)
 
 
-@pytest.mark.parametrize("answer", [None, (501, {}), (400, {}, "InvalidArgument")])
-def test_ignored_or_rejected_conditions_are_compared_by_the_client(s3, answer):
+def test_ignored_conditions_are_compared_by_the_client():
+    with mock_store(conditions="ignored") as store, closing(Place(store.uri(), QUICK)) as place:
+        check_conditions(place)
+        assert not place.enforces_conditions()
+        check_conditions(place)
+
+
+@pytest.mark.parametrize("answer", [(501, {}), (400, {}, "InvalidArgument")])
+def test_rejected_conditions_are_compared_by_the_client(s3, answer):
     def refuse(method, path, headers):
         return answer if "If-Match" in headers or "If-None-Match" in headers else None
 

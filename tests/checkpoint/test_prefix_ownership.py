@@ -33,7 +33,9 @@ from ftrain.launch.supervisor.remote_prefix import open_prefix
 
 pytestmark = pytest.mark.slow
 
-ALL_STORES = pytest.mark.parametrize("uri", ["file", "conditional_s3", "s3"], indirect=True)
+ALL_STORES = pytest.mark.parametrize(
+    "uri", ["file", "conditional_s3", "s3", "moto_without_conditions"], indirect=True
+)
 
 
 class Job:
@@ -119,7 +121,7 @@ def test_a_replaced_job_changes_nothing(job):
     assert store.place.sizes() == before
 
 
-# Not on rclone, which can lose an object when two writes of it overlap (s3_server.py).
+# Not on rclone: 1.75 could lose an object when two writes of it overlapped (s3_server.py).
 @pytest.mark.parametrize(
     "uri", ["file", "conditional_s3", "moto_without_conditions"], indirect=True
 )
@@ -162,7 +164,11 @@ def test_one_of_several_simultaneous_launches_wins(job):
     assert answers.count(StoreHeld()) == 1
 
 
-@pytest.mark.parametrize(("uri", "warnings"), [("s3", 1), ("conditional_s3", 0)], indirect=["uri"])
+@pytest.mark.parametrize(
+    ("uri", "warnings"),
+    [("moto_without_conditions", 1), ("conditional_s3", 0), ("s3", 0)],
+    indirect=["uri"],
+)
 def test_a_store_that_ignores_conditions_gets_a_warning(job, warnings):
     first = job("a")
     assert first.launch() == "a"

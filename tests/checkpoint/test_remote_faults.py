@@ -177,6 +177,10 @@ def test_a_server_killed_during_an_upload_and_started_again(
     fetch(store, sent, target)
     assert segments_of(target.directory) == before
     store.place.close()
+    # The abandoned attempt ends with its next resend, which needs a server to refuse it.
+    for thread in threading.enumerate():
+        if thread.name == "ftrain-io":
+            thread.join(30)
 
 
 _UPLOADER = """

@@ -1,11 +1,14 @@
 """Stores that are compatible with S3: AWS's endpoint variables, and virtual-hosted addressing."""
 
+import ssl
 import subprocess
 from contextlib import closing
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
+from mock_store import mock_store
 from s3_server import S3Server, endpoint_of, gateway
+from secured_etcd import authority, certificate
 
 from ftrain.checkpoint.remote.backends.s3 import settings
 from ftrain.checkpoint.remote.filesystems import open_filesystem
@@ -108,6 +111,19 @@ def test_a_private_certificate(tmp_path, monkeypatch, request):
     monkeypatch.setenv("SSL_CERT_FILE", str(cert))
     with closing(Place(uri, ONCE)) as place:
         assert place.get("a") == b"0123"
+
+
+@pytest.mark.slow
+def test_a_private_authority_without_a_key_usage(tmp_path):
+    authority(tmp_path, "ca")
+    certificate(tmp_path, "server", "ca", "IP:127.0.0.1")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
+    with mock_store(tls, range_status=200) as store:  # so that Python's own client reads the range
+        uri = store.uri().replace("scheme=http", f"tls_ca_file_path={tmp_path}/ca.pem")
+        with closing(Place(uri, ONCE)) as place:
+            place.put("a", b"0123")
+            assert place.open_reading("a").read_at(2, 1) == b"12"
 
 
 @pytest.mark.slow

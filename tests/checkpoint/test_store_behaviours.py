@@ -137,7 +137,7 @@ class Job(ExitStack):
 
 STORES = {
     "S3": {},
-    "rclone": {"conditions": "ignored"},
+    "rclone 1.75": {"conditions": "ignored", "range_status": 200},
     "Backblaze": {"conditions": "rejected"},
     "Ceph": {"conditions": "quotes refused"},
     "GCS and R2": {"write_gap_s": GAP_S},

@@ -29,7 +29,7 @@ def ask_region(store: StoreSettings, timeout_s: float) -> str:
 
 
 def read_range(store: StoreSettings, url: str, offset: int, nbytes: int, timeout_s: float) -> bytes:
-    """Read from a server, such as rclone's, that sends a range with status 200 instead of 206."""
+    """Read from a server, such as rclone 1.75, that sends a range with status 200, not 206."""
     request = urllib.request.Request(
         url, headers={"Range": f"bytes={offset}-{offset + nbytes - 1}"}
     )

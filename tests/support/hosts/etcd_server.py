@@ -15,6 +15,7 @@ import signal
 import ssl
 import subprocess
 import time
+import urllib.error
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -98,8 +99,12 @@ class EtcdNode:
         opener = urllib.request.build_opener(
             urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
         )
-        with opener.open(request, timeout=5) as answer:
-            return json.load(answer)
+        try:
+            with opener.open(request, timeout=5) as answer:
+                return json.load(answer)
+        except urllib.error.HTTPError as error:
+            error.close()
+            raise
 
     def wait(self, context: ssl.SSLContext | None = None) -> None:
         """Return when it answers for the cluster."""

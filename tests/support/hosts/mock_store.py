@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import ssl
 import sys
 import threading
 import time
@@ -55,7 +56,7 @@ def refusal(status: int, code: str, details: str = "") -> tuple[int, str]:
 class MockStore:
     """The switches, which a test may change at any time, and then the store's contents."""
 
-    # "enforced"; "ignored", as by rclone; "rejected" with 501, as by Backblaze B2;
+    # "enforced"; "ignored", as by rclone 1.75; "rejected" with 501, as by Backblaze B2;
     # or "quotes refused", as by Ceph, which answers 412 to every quoted ETag
     conditions: str = "enforced"
     write_gap_s: float = 0.0  # between two writes of an object, as on GCS and R2
@@ -66,6 +67,7 @@ class MockStore:
     needs_keys: bool = False  # False: anybody may read and write
     denies_writes: str = ""  # with this reason in <Details>, as GCS gives it
     clock_ahead_s: float = 0.0
+    range_status: int = 206  # rclone 1.75 sends 200
     refuse: Callable[[Request], tuple[int, str] | None] = lambda request: None
 
     port: int = 0
@@ -184,7 +186,7 @@ class MockStore:
             return 200, stored.content, *headers
         first, last = map(int, span.removeprefix("bytes=").split("-"))
         where = "Content-Range", f"bytes {first}-{last}/{len(stored.content)}"
-        return 206, stored.content[first : last + 1], where, *headers
+        return self.range_status, stored.content[first : last + 1], where, *headers
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -222,8 +224,10 @@ class _Server(ThreadingHTTPServer):
 
 
 @contextmanager
-def mock_store(**switches) -> Iterator[MockStore]:
+def mock_store(tls: ssl.SSLContext | None = None, **switches) -> Iterator[MockStore]:
     with _Server(("127.0.0.1", 0), _Handler) as server:
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         server.store = MockStore(port=server.server_port, **switches)
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()

@@ -5,6 +5,7 @@ import json
 import os
 import shutil
 import subprocess
+import urllib.error
 import urllib.parse
 import urllib.request
 
@@ -30,8 +31,12 @@ def promtool(*arguments, text=""):
 
 def get(port, path="/metrics"):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://127.0.0.1:{port}{path}", timeout=60) as response:
-        return response.read().decode()
+    try:
+        with opener.open(f"http://127.0.0.1:{port}{path}", timeout=60) as response:
+            return response.read().decode()
+    except urllib.error.HTTPError as error:
+        error.close()
+        raise
 
 
 class Prometheus:

@@ -1,8 +1,9 @@
 """Real S3 servers on loopback, which can be paused and killed, and a proxy for them.
 
-- ``S3Server`` (fixture ``s3``) is rclone. It checks signatures and keeps objects as files, but
-  ignores the conditions of writes. When two writes of one object overlap, it can report the object
-  as missing or send a wrong length, until its directory cache expires.
+- ``S3Server`` (fixture ``s3``) is rclone. It checks signatures and keeps objects as files. Since
+  1.76 it enforces the conditions of writes; mock_store.py can ignore them. When two writes of one
+  object overlapped, 1.75 could report the object as missing or send a wrong length, until its
+  directory cache expired.
 - ``ConditionalS3Server`` (fixture ``conditional_s3``) is moto. It enforces the conditions, but
   checks no signatures and keeps objects in memory.
 
