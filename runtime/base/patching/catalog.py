@@ -327,7 +327,10 @@ SPIKE_VALUES = Feature(
 )
 WORKER_SIGNALS = Feature(
     "protecting DataLoader workers from stop signals",
-    ("torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",),
+    (
+        "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers",
+        "torch.utils.data._utils.worker:_worker_loop",
+    ),
     "a signal to all processes may end DataLoader workers before the last step is saved",
     key="worker_signals",
     changes="`_set_worker_signal_handlers`, and in DataLoader workers the stop signals and "
@@ -335,8 +338,8 @@ WORKER_SIGNALS = Feature(
     " Each worker has the thread `ftrain-sigterm` and a fork handler. For workers that are not "
     "forked from the rank: multiprocessing's `Process.start`, `get_preparation_data` and "
     "`spawnv_passfds`. Its fork server and resource tracker block the stop signals, and the "
-    "server's children unblock them. Its workers have the thread `ftrain-parent`, to end with the "
-    "rank",
+    "server's children unblock them. The server ends with the rank, and so do its workers, which "
+    "have the thread `ftrain-parent` for that",
 )
 DYNAMIC_SHAPES = Feature(
     "saving torch.compile's dynamic sizes",

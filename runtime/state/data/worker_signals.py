@@ -27,6 +27,12 @@ from ftrain.runtime.base.patching.catalog import WORKER_SIGNALS, missing
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.patching.switches import guarded, is_on
 
+# As die_with_parent, for an interpreter that may not have ftrain on its path yet.
+_DIE_WITH_PARENT = (
+    "import ctypes; PR_SET_PDEATHSIG = 1; "
+    "ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL)); "
+    "os.path.exists('/proc/{pid}') or os._exit(0)"
+)
 _protected_pid = 0
 _starting: set[str] = set()  # names of the workers whose start() is running
 
@@ -82,7 +88,8 @@ def _start_interpreter(
 ) -> int:
     """Start the fork server and the resource tracker with the stop signals blocked.
 
-    Both end by themselves when their last client does.
+    Both end by themselves when their last client does, but the server first imports the script.
+    That may never end if the script has no main guard, so the server also dies with this process.
     """
     words = list(args)
     code = words[words.index("-c") + 1] if "-c" in words else ""
@@ -95,6 +102,8 @@ def _start_interpreter(
             added = [int(number) for number in STOP_SIGNALS if number not in before]
             unblock = f"lambda: signal.pthread_sigmask(signal.SIG_UNBLOCK, {added})"
             setup = f"import os, signal; os.register_at_fork(after_in_child={unblock})"
+            if threading.current_thread() is threading.main_thread():  # the kernel watches it
+                setup += f"; {_DIE_WITH_PARENT.format(pid=os.getpid())}"
             words[words.index(code)] = f"{setup}; {code}"
         return start(path, words, passfds)
     finally:

@@ -169,3 +169,33 @@ def test_the_fork_server_outlives_signals_to_all_processes_but_not_the_rank(tmp_
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(rank.pid, signal.SIGKILL)
+
+
+WITHOUT_MAIN_GUARD = """
+import multiprocessing, os, time
+
+if __name__ != "__main__":  # as in a second init_process_group
+    print(os.getpid(), flush=True)
+    time.sleep(100)
+
+from ftrain.runtime.state.data.worker_signals import protect_unforked_workers
+
+protect_unforked_workers()
+multiprocessing.Process().start()
+"""
+
+
+@pytest.mark.slow
+def test_a_fork_server_that_hangs_in_the_script_ends_with_the_rank(tmp_path):
+    (tmp_path / "train.py").write_text(WITHOUT_MAIN_GUARD)
+    command = [sys.executable, "train.py"]
+    with subprocess.Popen(
+        command, cwd=tmp_path, stdout=subprocess.PIPE, start_new_session=True
+    ) as rank:
+        try:
+            with ProcessHandle(int(rank.stdout.readline())) as server:
+                rank.kill()
+                assert server.wait(20)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(rank.pid, signal.SIGKILL)
