@@ -364,11 +364,15 @@ def test_nothing_outlives_the_agent(tmp_path: Path) -> None:
 @pytest.mark.usefixtures("cold_start")
 def test_a_script_that_hides_a_module_of_python_is_named(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("")
-    (tmp_path / "grp.py").write_text("import torch; torch.ones(1)")
+    hiding = tmp_path / "timeit.py"  # torch imports it early, and the server has not imported it
+    hiding.write_text("import torch; torch.ones(1)")
     serving = Serving(["train.py"], cwd=tmp_path)
-    hides = f"{tmp_path}/grp.py hides Python's own module grp, which torch may need: rename it"
-    assert serving.ready.problems[0] == hides
-    assert "can't be preloaded" in serving.ready.problems[1]
-    assert len(serving.ready.problems) == 2
-    assert "torch opens no store: AttributeError" in serving.store().problem
-    serving.close()
+    try:
+        hides = f"{hiding} hides Python's own module timeit, which torch may need: rename it"
+        assert serving.ready.problems[0] == hides
+        assert "can't be preloaded" in serving.ready.problems[1]
+        assert len(serving.ready.problems) == 2
+        refusal = "torch opens no store: ImportError: `torch` can only be initialized once"
+        assert refusal in serving.store().problem
+    finally:
+        serving.close()

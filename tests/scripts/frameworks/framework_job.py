@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import multiprocessing
 import os
 import re
 import signal
@@ -10,6 +11,9 @@ import time
 from pathlib import Path
 
 import torch
+
+# The scripts have no main guard, so any other kind of DataLoader worker would run them again.
+multiprocessing.set_start_method("fork", force=True)
 
 OPTIONS = json.loads(Path("options.json").read_text())
 RANK = int(os.environ["RANK"])

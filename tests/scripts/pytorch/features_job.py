@@ -132,7 +132,10 @@ def train():
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     samples = torch.randn(2, STEPS, 1024)[rank]
-    data = DataLoader(samples, num_workers=1, generator=torch.Generator())
+    # Only a forked worker inherits the error that is planted in worker_signals.
+    data = DataLoader(
+        samples, num_workers=1, multiprocessing_context="fork", generator=torch.Generator()
+    )
     if MODE == "plain":
         steps = enumerate(data)
     else:
