@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+import warnings
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -23,6 +24,8 @@ from ftrain.runtime.integrations.interop.whole import WholeVersion
 
 _ALIGNMENT = 64
 _FOREIGN = re.compile(r"GLOBAL (\S+)")  # in what torch says of a class or function in a pickle
+# The number with which torch.save began a file before torch 1.6, as pickle writes it.
+_OLD_MAGIC = 0x1950A86A20F9469CFC6C.to_bytes(10, "little")
 _MODEL_KEYS = ("model", "state_dict", "model_state_dict", "module")
 
 
@@ -66,8 +69,8 @@ def write_torch(
 def read_torch(path: Path) -> Origin:
     """The tensors of a model's ``state_dict``, or of one under "model" or "state_dict" in the file.
 
-    Raises UsageError if there is none, StateError for a tensor that is not plain data, and
-    CorruptionError if the file is unreadable or would run code.
+    Raises UsageError if there is none or the format is too old for this torch, StateError for a
+    tensor that is not plain data, and CorruptionError if the file is unreadable or would run code.
     """
     if strict_path.is_dir(path):
         raise UsageError(f"{path} is a directory: name a file of torch.save, or say --from dcp")
@@ -135,15 +138,21 @@ def _tensors(tree: Any) -> Iterator[torch.Tensor]:
 
 
 def _load(path: Path) -> Any:
+    is_old = False
     try:
-        try:
-            return torch.load(path, map_location="cpu", weights_only=True, mmap=True)
-        except RuntimeError as error:
-            if "mmap" not in str(error):
-                raise
-            return torch.load(path, map_location="cpu", weights_only=True)  # of before torch 1.6
+        with path.open("rb") as file:
+            is_old = _OLD_MAGIC in file.read(32)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Validating sparse tensor")  # which are not imported
+            return torch.load(path, map_location="cpu", weights_only=True, mmap=not is_old)
     except Exception as error:  # whatever a damaged file makes of torch's reader
         text = str(error).strip()
+        if is_old and "zipfile format" in text:
+            raise UsageError(
+                f"{path} has the format of before torch 1.6, which torch {torch.__version__} can't "
+                "read safely: if you trust the file, load it yourself, and save it again with "
+                "torch.save's defaults"
+            ) from None
         foreign = _FOREIGN.search(text)
         if foreign is not None:
             raise CorruptionError(

@@ -369,6 +369,18 @@ def test_a_torch_file_with_other_kinds_of_tensors_is_refused_by_name(tmp_path: P
             torch_file.read_torch(tmp_path / "odd.pt")
 
 
+def test_a_torch_file_of_the_old_format_is_read_safely_or_refused(tmp_path: Path) -> None:
+    path = tmp_path / "old.pt"
+    torch.save({"a": torch.ones(3)}, path, _use_new_zipfile_serialization=False)
+    try:
+        torch.load(path, weights_only=True)
+    except Exception:  # this torch refuses the format
+        with pytest.raises(UsageError, match=r"old\.pt has the format of before torch 1\.6"):
+            torch_file.read_torch(path)
+    else:
+        assert bits(torch_file.read_torch(path).read("a")) == bits(torch.ones(3))
+
+
 def test_a_dcp_directory_must_be_complete_and_its_own(tmp_path: Path) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
