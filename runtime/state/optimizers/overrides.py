@@ -8,6 +8,7 @@ the tensors are restored.
 from __future__ import annotations
 
 import inspect
+import warnings
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -204,7 +205,9 @@ def _state_preserved(optimizer: Optimizer) -> Iterator[None]:
     shared = {key: value for key, value in vars(optimizer).items() if key in _SHARED}
     groups = [dict(group) for group in optimizer.param_groups]
     state = {parameter: dict(values) for parameter, values in kept_by(optimizer).items()}
-    yield
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Optimizer.load_state_dict currently casts")
+        yield
     for parameter, values in state.items():
         for key, loaded in kept_by(optimizer).get(parameter, {}).items():
             if _alike(loaded, values.get(key)):  # the optimizer may have made it a view
