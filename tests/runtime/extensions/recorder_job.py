@@ -17,7 +17,7 @@ from ftrain.comms.environment import rank_environment
 from ftrain.comms.monitoring.rank_tables import RankTables
 from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.extensions.diagnosis.recorder import parse_counts
+from ftrain.runtime.extensions.diagnosis.flight_recorder import counters
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.step.budget.hook_cost import recording_ns
 from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
@@ -91,8 +91,7 @@ def every_operation_gives_torchs_result_and_completes():
     assert (world.first, world.stride, world.size) == (0, 1, 2)
     assert (world.enqueued, world.completed) == (7, 7)
     if backend == "gloo":
-        counts = parse_counts(torch._C._distributed_c10d._dump_fr_trace_json(False, False))
-        assert counts[0][0] == dist.group.WORLD._get_sequence_number_for_group()
+        assert counters("gloo")[0][0] == dist.group.WORLD._get_sequence_number_for_group()
 
 
 def asynchronous_work_is_pending_until_the_backend_completes_it():
