@@ -1,4 +1,4 @@
-/* The two moments of a warm start that Python can't express. See README.md. */
+/* The moments of a warm start that Python can't express. See README.md. */
 #define _GNU_SOURCE
 #include <asm/prctl.h>
 #include <signal.h>
@@ -53,3 +53,6 @@ void resume(struct context *frozen, const char *message, const long *moves, long
 }
 
 const char *message(void) { return context.message; }
+
+/* For Py_AtExit, after which only the libraries' own handlers run. */
+void close_stderr(void) { close(STDERR_FILENO); }

@@ -121,13 +121,13 @@ def main(path, base, modules):
     import atexit
 
     global _command_pid
-    atexit.register(_skip_teardown)  # before any other, so it runs last
     from_pth_files = sys.path[sys.path.index(_PACKAGES) + 1 :]
     process_image.die_with_parent()  # which a test may kill
     command, set_by_imports = [_STORE, path, modules], {}
     if base:
         _load(base, command)
     switch = process_image.prepare(os.path.join(os.path.dirname(path), f"{_sources():08x}.so"))
+    atexit.register(_skip_teardown, switch)  # before any library's, so it runs last
     while command[0] == _STORE:
         before = dict(os.environ)
         sources = _import(command[2].split())
@@ -141,7 +141,7 @@ def main(path, base, modules):
     _run(command)
 
 
-def _skip_teardown():
+def _skip_teardown(switch):
     """Python would take the stored libraries apart, which for torch takes half a second.
 
     The script's modules and ftrain's are finalized as usual, and so is all after a Session on CUDA.
@@ -159,6 +159,8 @@ def _skip_teardown():
     libc = ctypes.PyDLL(None)
     libc.on_exit(libc._exit, None)  # instead of C++ destructors
     libc["__cxa_atexit"](libc.fflush, None, None)
+    # Once Python has finished, triton's nanobind would list what was not taken apart as leaks.
+    libc.Py_AtExit(switch.close_stderr)
     sys.setswitchinterval(60)  # nor may a daemon thread import from here on
     libc.Py_IncRef(ctypes.py_object([sys.modules.pop(name, None) for name in _libraries]))
 
