@@ -16,6 +16,7 @@ from ftrain.comms.errors import StateError
 from ftrain.comms.host.source_files import is_own_file
 from ftrain.runtime.script.bytecode import code_in, imported_modules
 from ftrain.runtime.script.functions import closure_of
+from ftrain.runtime.script.objects import written_members
 
 
 def is_in_own_file(function: FunctionType) -> bool:
@@ -80,12 +81,9 @@ def class_definition(kind: type) -> list[object]:
         return [name]
     members = {
         key: member
-        for key, member in vars(kind).items()
+        for key, member in written_members(kind).items()
         if isinstance(member, FunctionType) or (key[:2] != "__" and key not in vars(abc.ABC))
     }
-    # The function that evaluates the annotations has the class's whole namespace in its closure,
-    # including what Python and pickle cache there later.
-    members.pop("__annotate_func__", None)
     return [name, kind.__bases__, members]
 
 

@@ -26,6 +26,7 @@ GENERATORS = (
 _MRO, _MEMBERS, _MODULE = (
     vars(type)[name].__get__ for name in ("__mro__", "__dict__", "__module__")
 )
+_OF_ANNOTATIONS = frozenset({"__annotate__", "__annotate_func__", "__annotations_cache__"})
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 _ATOM_IDS = set(map(id, ATOMS))
 MODULE_ATTRIBUTES = frozenset(vars(torch.nn.Module()))
@@ -152,6 +153,15 @@ def class_members(kind: type) -> dict[str, Any]:
     """Return the class's own ``__dict__``, which has no inherited members."""
     members: dict[str, Any] = _MEMBERS(kind)
     return members
+
+
+def written_members(kind: type) -> dict[str, Any]:
+    """Return a copy of :func:`class_members` without what Python adds for the class's annotations.
+
+    The function that evaluates them looks like a special method, but training never calls it.  Its
+    closure holds the class's whole namespace, and so would lead a search to every method.
+    """
+    return {name: one for name, one in class_members(kind).items() if name not in _OF_ANNOTATIONS}
 
 
 def defines(kind: type, name: str) -> bool:

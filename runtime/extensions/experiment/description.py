@@ -49,6 +49,7 @@ from ftrain.runtime.script.objects import (
     is_loader,
     module_of,
     packages_of,
+    written_members,
 )
 from ftrain.runtime.script.source import definitions_of
 from ftrain.runtime.script.syntax import nodes_in
@@ -509,7 +510,7 @@ class Description:
         if kind not in self._written:
             self._written[kind] = set()
             own = (one for one in reversed(classes(kind)) if is_scripts(module_of(one)))
-            members = [pair for one in own for pair in class_members(one).items()]
+            members = [pair for one in own for pair in written_members(one).items()]
             names = dict.fromkeys(
                 n for n, _ in members if not words(n) & Rules.METHODS_OUTSIDE_TRAINING
             )

@@ -35,12 +35,12 @@ from ftrain.runtime.script.look import HeldObject, Key, Look, Owner, is_plain, o
 from ftrain.runtime.script.loop import loops_around
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import (
-    class_members,
     class_name,
     classes,
     is_atom,
     items,
     module_of,
+    written_members,
 )
 from ftrain.runtime.script.syntax import last_name
 
@@ -395,7 +395,7 @@ def _library_uses(owner: Owner, attribute: str) -> bool:
     own, *bases = classes(type(owner.value))
     if not is_scripts(module_of(own)):
         return not is_plain(owner.value)
-    inherited = [class_members(base) for base in bases if not is_scripts(module_of(base))]
+    inherited = [written_members(base) for base in bases if not is_scripts(module_of(base))]
     methods = (member for members in inherited for member in members.values())
     names = (method.__code__.co_names for method in methods if type(method) is FunctionType)
     return any(attribute in known for known in (*inherited, *names))

@@ -31,7 +31,7 @@ from ftrain.runtime.script.functions import functions_of, own_scope
 from ftrain.runtime.script.guesses import Guesses, words
 from ftrain.runtime.script.look import own_classes
 from ftrain.runtime.script.modules import is_scripts
-from ftrain.runtime.script.objects import class_members, classes, module_of
+from ftrain.runtime.script.objects import class_members, classes, module_of, written_members
 from ftrain.runtime.script.syntax import last_name
 
 _OF_STEPS = {name for hooks in (*STEP_HOOKS, *EPOCH_HOOKS) for name in hooks.split()}
@@ -166,7 +166,7 @@ def _hooks(kind: type) -> Iterator[str]:
 
 
 def _writes_weights_with(kind: type, attribute: str) -> bool:
-    members = (member for name, member in class_members(kind).items() if name != "__init__")
+    members = (member for name, member in written_members(kind).items() if name != "__init__")
     functions = (function for member in members for function in functions_of(member))
     mentioned = (set(names_in(function.__code__)) for function in functions)
     return any(attribute in names and names & _WRITE_WEIGHTS for names in mentioned)

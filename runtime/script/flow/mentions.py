@@ -20,7 +20,7 @@ from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.functions import closure_of, functions_of, parts_of_code
 from ftrain.runtime.script.look import own_classes
 from ftrain.runtime.script.modules import globals_of, is_scripts
-from ftrain.runtime.script.objects import PARTS_MAX, attributes, class_members, is_atom, items
+from ftrain.runtime.script.objects import PARTS_MAX, attributes, is_atom, items, written_members
 from ftrain.runtime.script.walk import Walk
 
 # A container with more items than this width is taken to hold data.
@@ -105,7 +105,7 @@ class Mentions:
 
     def _class(self, kind: type) -> None:
         for base in own_classes(kind):
-            for name, member in class_members(base).items():
+            for name, member in written_members(base).items():
                 is_implicit = name.startswith("__") or name in _CALLED_BY_TORCH
                 if is_implicit and name not in _NEVER_IN_A_STEP:
                     self._add([member])
