@@ -480,8 +480,7 @@ class Manager:
         """Answer the pending ``FinishCaptures`` of generation ``epoch`` with the inventory."""
         self._finish_deadlines.pop(epoch).cancel()
         # A survivor may have sealed a dead rank's image without having answered yet.
-        for rank in self._store.takeover.dead:
-            self._store.reload_rank(rank)
+        self._store.reload_dead_ranks()
         self._agent.post(CapturesFinished(epoch, *self._final_inventory()))
 
     def _inventory(self) -> tuple[tuple[Held, ...], tuple[HeldParity, ...]]:

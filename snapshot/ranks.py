@@ -486,8 +486,10 @@ class _RankSession:
     def _announce_all(self) -> None:
         """Report this generation's sealed snapshots, newest first.
 
-        The rank may have sealed one while it had no connection.
+        While it had no connection, the rank may have sealed its own image, or a dead rank's that
+        an earlier manager asked it to complete.
         """
+        self._store.reload_dead_ranks()
         for version in reversed(self._store.custody.sealed_versions()):
             if version.epoch == self._store.custody.epoch:
                 self._server.on_sealed(version)

@@ -385,6 +385,11 @@ class SlotStore:
             if state.state is SlotState.WRITING:
                 self.reload(rank, slot)
 
+    def reload_dead_ranks(self) -> None:
+        """Find the dead ranks' images that survivors have sealed, but have not reported."""
+        for rank in self.takeover.dead:
+            self.reload_rank(rank)
+
     def give_up(self, rank: int, slot: int) -> None:
         """Take back a slot that its rank won't write any more. Only a sealed image stays in it."""
         self.reload(rank, slot)

@@ -293,13 +293,18 @@ def test_without_a_manager_captures_are_denied_soon_and_come_back(tmp_path: Path
             manager.newest_committed(v(20))
 
 
-def half_captured(manager: Manager, step: int = 2) -> None:
+def kill_in_mid_capture(manager: Manager, step: int = 2) -> None:
     """Rank 1 of two captures the step before, and is killed in the middle of ``step``."""
     body = f"rank.capture({step - 1}); rank.start({step}, 2); print('half'); input()"
     process = child(manager, body, rank=1, world=2)
     assert process.stdout is not None
     assert process.stdout.readline() == "half\n"
     slay(process)
+
+
+def half_captured(manager: Manager, step: int = 2) -> None:
+    """Rank 1 is killed in the middle of ``step``, and the manager is told."""
+    kill_in_mid_capture(manager, step)
     manager.rank_died(1)
 
 
@@ -335,18 +340,38 @@ def test_survivor_that_comes_later_is_waited_for(tmp_path: Path) -> None:
             assert {h.rank for h in held if h.version == v(2)} == {0, 1}
 
 
-def test_who_asked_after_a_new_manager_came_finishes_too(tmp_path: Path) -> None:
+def test_a_new_manager_asks_a_survivor_to_finish_the_image(tmp_path: Path) -> None:
+    with Manager(tmp_path) as manager:
+        manager.group(ranks=2)
+        with Rank(manager, 0, world_size=2) as survivor:
+            survivor.capture(1)
+            survivor.capture(2)
+            kill_in_mid_capture(manager)  # the first manager never hears of it, so it can't ask
+            manager.kill()
+            manager.start()
+            manager.group(ranks=2, dead=(1,))
+            survivor.finish(survivor.task())
+            manager.newest_committed(v(2))
+
+
+def test_a_new_manager_finds_the_image_that_its_predecessor_asked_for(tmp_path: Path) -> None:
     with Manager(tmp_path) as manager:
         manager.group(ranks=2)
         with Rank(manager, 0, world_size=2) as survivor:
             survivor.capture(1)
             survivor.capture(2)
             half_captured(manager)
+            request = survivor.task()
             manager.kill()
             manager.start()
             manager.group(ranks=2, dead=(1,))
-            survivor.finish(survivor.task())
+            assert steps_held(manager, rank=1) == [1]
+
+            survivor.finish(request)  # the answer is lost with the first manager's connection
+            until(lambda: survivor.client.poll() or survivor.client.fileno() >= 0)
             manager.newest_committed(v(2))
+            assert survivor.client.poll() is None, "a sealed image was to be finished again"
+            assert survivor.restored(2) == {0: state(0, 2), 1: state(1, 2)}
 
 
 def test_what_nobody_can_finish_is_not_waited_for(tmp_path: Path) -> None:
