@@ -110,6 +110,11 @@ def a_long_kernel_on_all_gpus_is_restarted_only_as_a_last_resort(seed):
     assert job.restarts_between(19, 21, job.all_entered(waits="")).location == "unknown"
 
 
+def the_last_resort_waits_for_nodes_that_a_new_coordinator_has_not_heard(seed):
+    job = GpuJob(seed, user_stall_s=4)
+    job.is_left_alone([job.gpu(rank, waits="") for rank in job.peers])
+
+
 def with_pair(state, other, entered, pending=False):
     """``state`` has entered so many transfers with the rank ``other``."""
     pair = GroupProgress(9, min(state.rank, other), abs(state.rank - other), 2, entered, 0)
@@ -234,6 +239,7 @@ SCENARIOS = [
     a_long_kernel_gets_longer_after_each_restart,
     a_gpu_that_others_wait_for_is_not_always_stuck,
     a_long_kernel_on_all_gpus_is_restarted_only_as_a_last_resort,
+    the_last_resort_waits_for_nodes_that_a_new_coordinator_has_not_heard,
     a_gpu_may_wait_unseen_for_a_rank_that_evaluates,
     one_wait_may_cover_a_completed_transfer,
     a_large_collective_of_a_step_hangs_within_the_timeout,

@@ -379,7 +379,8 @@ class HangRules:
             for state in self.graph.stalled.values()
             if state.gpu_stalled_s and state.phase in _LOOP_PHASES and not state.exited
         ]
-        if not states or len(states) < len(self.node_of):
+        # A node that has not reported to this coordinator yet may still be working.
+        if not states or len(states) < max(self.world_size, len(self.node_of)):
             return None
 
         full_hang_timeout = replace(self._hang_timeout, seconds=self.timeout_s)
