@@ -229,8 +229,11 @@ class Protector:
         nodes = [self._identity.node, *(peer.node for peer in group.peers)]
         protects = self._enabled and self._group.parity > 0
         # The snapshot that the ranks restore (`base`) gets a round at once, but only if it had
-        # parity before. Otherwise it may be fully replicated and need none.
-        base = group.base if group.kept is not None else None
+        # parity before. Otherwise it may be fully replicated and need none. A restarted manager
+        # may find that the ranks have moved on. The round would then fail again and again, and
+        # `_free_slots_if_stuck` would drop the parity of a newer snapshot for its sake.
+        needs_round = group.kept is not None and not self._store.custody.has_sealed_since_base
+        base = group.base if needs_round else None
         self._machine.new_group(group.epoch, nodes if protects else [], base, group.fan_out)
 
         if protects and self._tick_task is None:

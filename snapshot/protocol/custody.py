@@ -315,6 +315,11 @@ class Custody:
             }
         )
 
+    @property
+    def has_sealed_since_base(self) -> bool:
+        """Whether this node holds a sealed image of the current generation."""
+        return any(version.epoch == self.epoch for version in self.sealed_versions())
+
     def complete(self, version: VersionId) -> bool:
         """Whether every local rank has sealed ``version``."""
         ranks = {rank for rank, _ in self.sealed(version)}

@@ -211,7 +211,8 @@ class Node:
         self._give_up_job()
         self.guards = ParityGroup(nodes, min(group.parity, len(nodes) - 1))
         self.rebuilding = group.base if group.rebuild is not None else None
-        base = group.base if group.kept is not None else None
+        needs_round = group.kept is not None and not self.custody.has_sealed_since_base
+        base = group.base if needs_round else None
         self.machine.new_group(
             group.epoch, nodes if self.guards.parity else (), base, group.fan_out or FAN_OUT
         )
