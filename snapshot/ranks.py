@@ -464,10 +464,13 @@ class _RankSession:
         self._store.numa_nodes[hello.rank] = hello.numa_node
 
         # A rank that reconnects claims the slot that it was granted, perhaps by an earlier manager.
-        # It won't write to any other slot that is marked as being written, so those are given up.
         slot = hello.slot if 0 <= hello.slot < self._store.custody.slots_per_rank else -1
         if slot < 0 or not self._store.claim(hello.rank, slot, hello.version):
             slot = -1
+
+        # It won't go on writing any other slot, so those are given up. An image that it has sealed
+        # there without getting an answer is kept.
+        self._store.claim_overwritten(hello.rank)
         for number, state in enumerate(self._store.custody.slots(hello.rank)):
             if state.state is SlotState.WRITING and number != slot:
                 self._store.give_up(hello.rank, number)

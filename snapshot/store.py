@@ -372,16 +372,23 @@ class SlotStore:
         else:
             self.custody.writes(rank, slot, reader.identity.version)
 
-    def reload_rank(self, rank: int) -> None:
-        """Set the state of each slot that a dead rank may have been writing from its header."""
+    def claim_overwritten(self, rank: int) -> None:
+        """Mark the rank's adopted slots as being written if their headers have changed since.
+
+        The earlier manager may have granted such a slot ahead, and the rank may have overwritten it
+        without reaching this manager. So the claim is made on the rank's behalf. It fails if the
+        header still names the same snapshot. A slot has no header if the rank has erased the old
+        one, but has not written its own.
+        """
         for slot, state in enumerate(self.custody.slots(rank)):
-            # The earlier manager may have granted an adopted slot ahead, and the rank may have
-            # overwritten it without ever reaching this manager. So the claim is made on the rank's
-            # behalf. It fails if the header still names the same snapshot. There is no header if
-            # the rank died between erasing the old one and writing its own.
             if state.state is SlotState.SEALED and (rank, slot) in self._adopted:
                 reader = self._try_reader(rank, slot)
                 self.claim(rank, slot, None if reader is None else reader.identity.version)
+
+    def reload_rank(self, rank: int) -> None:
+        """Set the state of each slot that a dead rank may have been writing from its header."""
+        self.claim_overwritten(rank)
+        for slot, state in enumerate(self.custody.slots(rank)):
             if state.state is SlotState.WRITING:
                 self.reload(rank, slot)
 

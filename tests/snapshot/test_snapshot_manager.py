@@ -273,6 +273,24 @@ def test_a_rank_overwrites_an_adopted_slot_and_dies_before_it_reconnects(tmp_pat
 
 
 @pytest.mark.slow
+def test_an_image_that_a_new_manager_was_too_slow_to_hear_of_is_committed(tmp_path):
+    with Manager(tmp_path) as manager:
+        manager.group()
+        with Rank(manager) as rank:
+            for step in range(1, 6):
+                assert rank.capture(step)
+                manager.newest_committed(v(step))
+            manager.kill()
+            manager.start()
+            assert rank.capture(6)  # without its group the manager does not answer
+            manager.group()
+            until(lambda: rank.client.poll() is None and rank.client.fileno() >= 0)
+            assert steps_held(manager) == [4, 5, 6]
+            manager.newest_committed(v(6))
+            assert rank.restored(6) == {0: state(0, 6)}
+
+
+@pytest.mark.slow
 def test_without_a_manager_captures_are_denied_soon_and_come_back(tmp_path: Path) -> None:
     with Manager(tmp_path) as manager:
         manager.group()
