@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from ftrain._compat import moved_names
 from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.protocol.upload_risk import Machines
-from ftrain.comms.protocol.messages import RestartCheck, Skip, VersionId
+from ftrain.comms.protocol.messages import RestartCheck, Skip, StageRebuild, VersionId
 from ftrain.launch.coordinator.observations import Observations
 from ftrain.launch.reporting.incidents import IncidentRecord, ResumeRecord
 from ftrain.recovery.protocol.failure_history import FailureHistory
@@ -146,8 +146,9 @@ OBSERVATIONS = StateFile("observations.json", Observations)
 FAILURE_HISTORY = StateFile("failure_history.json", FailureHistory)
 MACHINES = StateFile("machines.json", Machines)
 
-# These two let the next coordinator of the same launch finish what this one has begun.
+# These three let the next coordinator of the same launch finish what this one has begun.
 WAITING_RECORD = StateFile("incident.json", WaitingRecord)
 REPLICA_REPAIR = StateFile("replicas.json", RepairState)
+STAGE_REBUILDS = StateFile("stage_rebuilds.json", dict[int, tuple[StageRebuild, ...]])
 
 __getattr__ = moved_names(__name__)

@@ -159,21 +159,21 @@ class RebuildLog:
 
     def __init__(self) -> None:
         # For each generation (``epoch``), the rebuilds that its snapshots contain.
-        self._by_epoch: dict[int, tuple[StageRebuild, ...]] = {}
+        self.by_epoch: dict[int, tuple[StageRebuild, ...]] = {}
 
     def add(self, epoch: int, plan: RestorePlan) -> None:
         """Record that the generation ``epoch`` starts with ``plan``."""
-        self._by_epoch[epoch] = (*self._inherited(plan), *plan.stages)
+        self.by_epoch[epoch] = (*self._inherited(plan), *plan.stages)
 
     def take(self, plan: RestorePlan) -> tuple[StageRebuild, ...]:
         """End the incident.  Returns the earlier rebuilds in the state that ``plan`` restored."""
         rebuilds = self._inherited(plan)
-        self._by_epoch = {}
+        self.by_epoch = {}
         return rebuilds
 
     def _inherited(self, plan: RestorePlan) -> tuple[StageRebuild, ...]:
         """The rebuilds that the snapshot of ``plan`` already contains."""
-        return self._by_epoch.get(plan.parent.epoch, ()) if plan.parent is not None else ()
+        return self.by_epoch.get(plan.parent.epoch, ()) if plan.parent is not None else ()
 
 
 @dataclass(frozen=True, slots=True)

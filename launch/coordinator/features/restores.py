@@ -11,6 +11,7 @@ from ftrain.checkpoint.storage.versions import none_usable_text, not_all_usable_
 from ftrain.comms.protocol.messages import NodeReport, RestorePlan
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
 from ftrain.launch.coordinator.features.progress import Progress
+from ftrain.launch.coordinator.state import STAGE_REBUILDS
 from ftrain.recovery.protocol.membership.effects import Form
 from ftrain.recovery.protocol.plan import DurableVersion
 from ftrain.recovery.protocol.rates import planner_rates
@@ -29,10 +30,15 @@ class Restores(JobFeature):
         self.policy.bad_versions.withdraw(job.state.store.recovery.withdrawn)
         formation = job.machine.hard.formation
         self.policy.bad_versions.trusted = formation is not None and formation.restore.trusted
-        # An earlier coordinator may have begun a CheckFree rebuild in the incident that is open.
-        if formation is not None and formation.restarts and job.machine.hard.incident is not None:
-            self.policy.rebuilds.add(formation.epoch, formation.restore)
         self._step_s = 0.0
+
+        # An earlier coordinator may have begun CheckFree rebuilds in the incident that is open. The
+        # file can also be from an incident before that one, whose generations are older.
+        if config.recovery.checkfree and (incident := job.machine.hard.incident) is not None:
+            stored = job.state.store.read(STAGE_REBUILDS) or {}
+            self.policy.rebuilds.by_epoch = {
+                epoch: rebuilds for epoch, rebuilds in stored.items() if epoch > incident.epoch
+            }
 
     def on_direct_uploads(self, store: DurableStore) -> None:
         """Name the bucket in messages about the checkpoints."""
@@ -57,9 +63,12 @@ class Restores(JobFeature):
         if (incident := job.machine.hard.incident) is None:
             return self.policy.decide(form, usable, problems, self._step_s, rates=rates)
         end = job.features[Progress].total_steps or math.inf
-        return self.policy.decide(
+        decision = self.policy.decide(
             form, usable, problems, self._step_s, incident.failures, end, rates
         )
+        if any(self.policy.rebuilds.by_epoch.values()):
+            job.state.store.write_later(STAGE_REBUILDS, dict(self.policy.rebuilds.by_epoch))
+        return decision
 
     def amend_plan(self, plan: RestorePlan) -> RestorePlan:
         """Name a replayed step that is just ahead, so that its loss does not blame the restore."""

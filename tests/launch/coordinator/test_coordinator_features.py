@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from test_checkfree_plan import memory as pipeline_memory
 
 from ftrain.comms.errors import FtrainError, IncompleteError, UsageError
 from ftrain.comms.protocol.messages import (
@@ -16,7 +17,6 @@ from ftrain.comms.protocol.messages import (
     Notice,
     Phases,
     RestorePlan,
-    StageRebuild,
     StopRequest,
     StoreOpened,
     VersionId,
@@ -37,6 +37,7 @@ from ftrain.launch.coordinator.features.launch_end import LaunchEnd
 from ftrain.launch.coordinator.features.launch_start import LaunchStart
 from ftrain.launch.coordinator.features.leadership import Leadership
 from ftrain.launch.coordinator.features.lost_directories import LostDirectories
+from ftrain.launch.coordinator.features.progress import Progress
 from ftrain.launch.coordinator.features.publishing import Publishing
 from ftrain.launch.coordinator.features.rendezvous import Rendezvous
 from ftrain.launch.coordinator.features.repair import ReplicaRepair
@@ -48,6 +49,7 @@ from ftrain.launch.coordinator.features.uploads import Uploads
 from ftrain.launch.coordinator.features.withdrawals import Withdrawals
 from ftrain.launch.coordinator.own_steps import OwnSteps
 from ftrain.launch.coordinator.state import RecoveryState
+from ftrain.launch.coordinator.state_store import StateStore
 from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.membership.effects import (
     EndJob,
@@ -256,13 +258,29 @@ def test_a_replayed_step_just_ahead_does_not_blame_the_restore(job, replayed, un
     assert Restores(job).amend_plan(RestorePlan("durable", VERSION)).replay_until == until
 
 
-@pytest.mark.parametrize("incident", [OpenIncident(1, 20), None], ids=["open", "closed"])
-def test_a_new_coordinator_knows_the_stages_that_the_open_incident_has_rebuilt(job, incident):
-    stages = (StageRebuild(1, (0, 2)),)
-    plan = RestorePlan("checkfree", VERSION, stages=stages)
-    job.change(formation=replace(FORMATION, epoch=2, restore=plan, restarts=1), incident=incident)
-    from_rebuilt_snapshot = RestorePlan("memory", VersionId(2, 20))
-    assert Restores(job).policy.rebuilds.take(from_rebuilt_snapshot) == (stages if incident else ())
+@pytest.mark.parametrize(
+    ("incident", "is_known"),
+    [(OpenIncident(1, 30), True), (OpenIncident(2, 40), False), (None, False)],
+    ids=["open", "next", "closed"],
+)
+def test_a_new_coordinator_knows_the_stages_that_the_open_incident_has_rebuilt(
+    tmp_path, incident, is_known
+):
+    job = Job(tmp_path, "recovery=checkfree")
+    job.state.store = StateStore(tmp_path, mock.Mock(submit=lambda write: write()))
+    job.state.observed.current.node_bytes = 0
+    job.features[Progress].total_steps = 100
+    job.change(incident=OpenIncident(1, 30))
+    memory = pipeline_memory((1,))
+    reports = tuple(replace(REPORT, node=n, held=tuple(held)) for n, held in memory.held.items())
+    rebuild = Restores(job).decide(Form(2, memory.places, reports, 1, 30), [], ()).plan
+    assert [stage.stage for stage in rebuild.stages] == [1]
+
+    # A rank dies after the rebuilt stage's first snapshot, and then the coordinator does.
+    restore = RestorePlan("memory", VersionId(2, 30))
+    formation = replace(FORMATION, epoch=3, restore=restore, restarts=2)
+    job.change(formation=formation, incident=incident)
+    assert Restores(job).policy.rebuilds.take(restore) == (rebuild.stages if is_known else ())
 
 
 def test_a_handover_is_recorded_before_the_machine_hears_of_it(job, tmp_path):
