@@ -45,14 +45,14 @@ have sealed theirs. A *small image* has only a rank's non-sharded state, such as
 - *The manager.* The ranks train on. They can still write a slot that they were granted, and skip
   further snapshots until the agent has started a new manager. That gets the same memfds, and
   rebuilds its state from the slots' headers (``store.py``). The ranks reconnect and claim their
-  slots (``ranks.py``), and the announcements are repeated (``gossip.py``). No sealed snapshot is
-  lost.
-- *The node*, or its agent. Its slots are gone, and no further snapshot commits, so the survivors
-  keep their newest committed one. If they hold copies of everything, a replacement fetches those
-  (``fetcher.py``). Otherwise all ranks go back to a snapshot with parity, usually the newest, and
-  the lost images are rebuilt (``parity/``). If neither is possible, or if a checkpoint is clearly
-  faster, the job restores a checkpoint. A job that stops without the node saves through
-  ``handover.py``.
+  slots (``ranks.py``), and the announcements are repeated (``gossip.py``). No sealed slot is lost.
+  The copies of other nodes' small images are, unless those nodes are alive to send them again.
+- *The node*, or its agent. Its slots are gone, and only a snapshot that it has already announced
+  can still commit. The survivors keep their newest committed one. If they hold copies of
+  everything, a replacement fetches those (``fetcher.py``). Otherwise all ranks go back to a
+  snapshot with parity, usually the newest, and the lost images are rebuilt (``parity/``). If
+  neither is possible, or if a checkpoint is clearly faster, the job restores a checkpoint. A job
+  that stops without the node saves through ``handover.py``.
 
 **Where we depart from REFT**
 

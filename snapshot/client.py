@@ -447,7 +447,8 @@ class SnapshotClient:
         """Report that this rank's sealed image of ``version`` is wrong, and must not be restored.
 
         The caller has already erased the image's header. So if no manager gets the message, the
-        next manager finds no image there.
+        next manager finds no image there. The capture engine does not need this method, because it
+        checks an image before it seals it.
         """
         with self._lock:
             self._notify(Withdraw(version))

@@ -11,9 +11,9 @@ sure that all nodes decide alike. A snapshot commits in these steps:
    neighbours have announced, and commits when the votes of all nodes have come over a tree.
 
 Messages are repeated until they are acknowledged, so a restarted manager catches up. While a node
-is dead nothing commits, and all nodes keep their newest committed snapshot. A node also sends its
-*standing*, which says which snapshots it can still complete, so that the others can reuse the slots
-of those that it has skipped.
+is dead, only what it has announced can commit, and all nodes keep their newest committed snapshot.
+A node also sends its *standing*, which says which snapshots it can still complete, so that the
+others can reuse the slots of those that it has skipped.
 
 The same connections carry the messages of parity rounds and of the snapshot schedule. In names,
 ``version`` identifies a snapshot, ``epoch`` counts the job's generations, and a *group* is the

@@ -463,7 +463,7 @@ class Manager:
         """Give the surviving ranks until a deadline to complete the snapshot in progress.
 
         The agent asks for this after a failure, and waits for the answer before it kills the ranks.
-        ``_captures_changed`` answers early if no further snapshot can be completed.
+        ``_captures_changed`` answers early once ``Takeover.waiting`` is false.
         """
         if order.epoch in self._finish_deadlines:
             return

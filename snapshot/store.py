@@ -7,7 +7,8 @@ that describes an image. In names, ``version`` identifies a snapshot.
 
 A slot's header is the truth about what the slot holds. The bookkeeping here can always be rebuilt
 from the headers, which is how a restarted manager takes over its predecessor's slots. Small images
-end with the manager's process, and the other nodes then announce them again.
+end with the manager's process, and the nodes that are alive then send those of the current
+generation again.
 """
 
 from __future__ import annotations

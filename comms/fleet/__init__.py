@@ -62,17 +62,21 @@ If a peer dies in the middle
 
 4. The coordinator stores the next view, without the dead peer's whole member, and then sends it
    with the verdicts (``server.py``). The survivors connect a new ring (``ring/rendezvous.py``).
-   Another death during these steps causes another halt, and a new decision.
+   A member that dies during the halt is left out of the same decision. A death after the decision
+   causes another halt, and a new decision.
 
 If the coordinator dies in the middle
 -------------------------------------
 
 The all-reduce completes, and so do later ones, because the ring needs no coordinator. But no member
-can join, and if a peer dies as well, the survivors wait. A restarted or newly elected coordinator
-loads the stored view, and the peers find it (``leader_file.py``) and send their status again. If
-they are all in that view, nothing changes. If a member has failed, or a halt or a granted view
-was unfinished, it halts the rings and decides as above. The coordinator of ``standalone.py`` stores
-nothing, and has no successor.
+can join, and if a peer dies as well, the survivors wait. The fleet's supervisor restarts the
+coordinator at the same address, and the peers reconnect (``link.py``). With ``store=etcd`` another
+host may take over, and the peers read its address from a file (``leader_file.py``).
+
+The new coordinator loads the stored view, and the peers send their status again. If they are all in
+that view, nothing changes. If a member has failed, or a halt or a granted view was unfinished, it
+halts the rings and decides as above. The coordinator of ``standalone.py`` stores nothing, and has
+no successor.
 
 Where we depart from PCCL
 -------------------------

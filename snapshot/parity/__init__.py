@@ -64,12 +64,17 @@ node and its memory are lost.
   (``slots.py``). The leader repeats its message, so the successor encodes again, or votes at once
   if its slot was sealed. The other nodes retry their fetches, and refuse the round if that takes
   too long (``protector.py``). A restarted leader opens a new round with a higher number.
-- *A node, in a round.* By step 5 above, the survivors still hold a protected snapshot. It can be
-  rebuilt, and the job goes back to it (``recovery/protocol/planner.py``).
+- *A rank, in a round.* The manager cancels the round when it reports what the node holds, and drops
+  no parity until the next generation (``Protector.freeze``).
+- *A node, in a round.* The job rebuilds from that round if the survivors have sealed it, and
+  otherwise from the previous one, which they still hold (``recovery/protocol/planner.py``). If
+  there is none, it restores a checkpoint. A rebuilt node counts as one of the *m* losses until it
+  has sealed new parity.
 - *A survivor's manager, in a rebuild.* Its requests fail. The replacement keeps what it has
   verified, asks the survivors again, and retries (``reconstruction.py``). After 30 s without
-  progress the rebuild fails, and the generation ends. The snapshot is ruled out only if all
-  survivors could be reached (``runtime/step/backends/snapshots.py``).
+  progress the rebuild fails. The replacement's ranks then ask the other nodes for the snapshot
+  (``runtime/step/restore/peers.py``), and fail too, which ends the generation. The coordinator
+  rules the snapshot out only if all those nodes have answered.
 - *The replacement's manager, in a rebuild.* The unfinished slots have no headers, so its successor
   finds no snapshot in them, and rebuilds those ranks again (``rebuilder.py``).
 - *A node, in a rebuild.* The coordinator makes a new plan. The survivors still hold the round, so

@@ -117,7 +117,11 @@ class Takeover:
         return True
 
     def _can_recover(self, rank: int, version: VersionId) -> bool:
-        """Whether a dead rank's image is sealed, or is begun and has a survivor left to try."""
+        """Whether a dead rank's image is sealed, or is begun and has a survivor left to try.
+
+        Shares are not compared here.  So if no survivor has the same tensors, as under FSDP, the
+        wait for a begun image lasts until its deadline.
+        """
         for slot in self.custody.slots(rank):
             if slot.version == version and slot.state is SlotState.SEALED:
                 return True

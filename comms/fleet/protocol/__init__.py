@@ -18,9 +18,10 @@ One view change, after a replica group dies in the middle of an all-reduce:
 5. It stores the new view with that verdict, orders RUN, and tells the user (``notices.py``).
 6. Each peer applies the verdict, connects the new ring, and reports that it uses the view.
 
-If another group dies meanwhile, this starts again at step 1.  If the coordinator dies, its
-successor finds the unfinished change in the stored state, and starts again at step 2.  A join or a
-leave needs no halt: ``coordinator.py`` lists its steps.
+A group that dies before step 4 is left out of the same decision.  After a later death, this starts
+again at step 1.  If the coordinator dies, its successor finds the unfinished change in the stored
+state, and starts again at step 2.  A join or a leave needs no halt: ``coordinator.py`` lists its
+steps.
 
 Membership:
 

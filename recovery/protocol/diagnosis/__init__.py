@@ -32,9 +32,10 @@ One diagnosis, in which the GPU of rank 5 sticks before an all-reduce:
    newest one of each node.
 4. ``wait_graph.py`` matches the ranks' calls by group and sequence number.  Rank 5 has not entered
    the all-reduce and waits for nobody, so it is the graph's *root*.
-5. ``hangs.py`` names rank 5 once its GPU has stood still for ``hang_timeout_s``, and no other rank
-   can still release it.  Had all ranks entered the all-reduce, the agents would first have measured
-   their links, and ``links.py`` would have looked for a cut one.
+5. ``hangs.py`` names rank 5 once its GPU has stood still for three quarters of the hang timeout,
+   and no other rank can still release it.  It waits longer in a first step, or if the host has not
+   enqueued the all-reduce.  Had all ranks entered the all-reduce, the agents would first have
+   measured their links, and ``links.py`` would have looked for a cut one.
 6. ``launch/coordinator/features/diagnosis.py`` collects stacks, logs the verdict, and sends the
    suspect's agent a ``RestartOrder``.  The agent reports a rank failure, and from there
    ``recovery/protocol/membership/`` restarts the ranks and may quarantine the node.
@@ -44,7 +45,7 @@ If a process dies in the middle of that:
 - A rank.  Its agent reports the failure, and the ranks restart without a verdict.  There are two
   exceptions.  If the backend's timeout has ended it, ``backend_timeouts.py`` names the ranks that
   it waited for.  If it has exited with status 0, its agent or ``hangs.py`` names it once others
-  wait for it or fail.
+  wait for it or fail, unless all ranks of its node have exited.
 - An agent.  Its node counts as lost almost at once, without a verdict.  If the agent is only
   silent, its last report soon counts as stale (``rules.py``), and its ranks as making progress, so
   ``hangs.py`` does not blame them.  The node is then lost after ``detection.node_lease_s``.

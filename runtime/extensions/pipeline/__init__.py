@@ -23,22 +23,26 @@ When a stage's node is lost, also in the middle of a step:
 2. ``recovery/protocol/checkfree.py`` finds a snapshot that lacks only whole stages, no two of them
    adjacent.  It plans to restore that, unless an exact copy is recent enough.  The first and the
    last stage have only one neighbour, and need CheckFree+.
-3. New ranks restore what is left of the snapshot.  A lost stage's ranks get only their non-sharded
-   state, such as the data position, from other nodes' copies, and the tensors that others share.
+3. New ranks restore what is left of the snapshot (``runtime/step/restore/restorer.py``).  A lost
+   stage's ranks get only their non-sharded state, such as the data position, from other nodes'
+   copies, and the tensors that others share.
 4. ``observer.py`` calls ``StageState.rebuild`` (``stage.py``) on every rank.  The neighbours send
    their gradient norms and weights, and the lost stage averages them (``averaging.py``).  Its
    optimizer state starts anew.
-5. The ranks take a snapshot before their first step (``SnapshotTaker.start_restored_run``).
+5. The ranks take a snapshot before their first step (``SnapshotTaker.start_restored_run``).  The
+   survivors keep the old one until that is committed (``snapshot/protocol/custody.py``).
 
-A rebuild writes only to live tensors.  If a process dies during steps 3 to 5, the generation ends
-again, and the planner starts over with the snapshots that are left then.  If the new snapshot is
-complete by then, it is restored like any other.  If a neighbour's last copy is lost before
-then, CheckFree is impossible, and the job uses parity or a checkpoint.  With neither it fails, or
-starts over if that costs at most ``recovery.rollback_steps_max`` steps.
+A rebuild writes only to live tensors.  If a rank or an agent dies during steps 3 to 5, the
+generation ends again, and the planner starts over with the snapshots that are left then.  A new
+coordinator ends it too, unless a node has completed a step (``Membership._recovering``).  If the
+new snapshot is complete by then, it is restored like any other.  If a neighbour's last copy is lost
+before then, CheckFree is impossible, and the job uses parity or a checkpoint.  With neither it
+fails, or starts over if that costs at most ``recovery.rollback_steps_max`` steps.
 
 Where we depart from the paper:
 
-- Surviving ranks restart too, and return to their newest snapshot.  The paper's keep running.
+- Surviving ranks restart too, and all return to one snapshot: the newest of those that lack the
+  least.  The paper's keep running.
 - A complete snapshot in memory always wins.  Parity or a checkpoint wins if it costs at most
   ``recovery.rollback_steps_max`` more steps.
 - ``recovery.rebuild`` offers two alternatives to the average: ``skip`` and ``initial``.

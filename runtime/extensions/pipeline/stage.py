@@ -36,7 +36,8 @@ class StageState:
     """Holds what is saved of this rank's stage besides its modules, and rebuilds a lost stage.
 
     The Session registers it under the name ``STAGE``, so each snapshot has its :meth:`state_dict`.
-    ``observer.py`` calls the other methods, in the training thread.
+    ``observer.py`` calls :meth:`prepare`, :meth:`rebuild` and the optimizer hooks, in the training
+    thread.
 
     Attributes:
         name: the Pipeline's name among the Session's models.

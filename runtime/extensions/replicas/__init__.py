@@ -42,12 +42,15 @@ If a rank dies in the middle of a step, its whole group is lost:
    batches are drawn again.
 3. The group's own launcher restarts it.  It joins between two all-reduces, and fetches the current
    state (``healing.py``) while the others wait for it in the next one.  Its gradients count from
-   its second round on, so its death during the transfer costs no work.
+   its second round on, so its death during the transfer costs no work.  The exception is a fleet
+   with fewer than ``fleet.groups_min`` survivors.  There the repeat of step 1 waits for a group to
+   join, and the gradients of a group that was in the previous round's sum count at once.
 4. If a donor dies, the rest supply its part, or the transfer begins again (``FleetMember.join``).
    If the last one dies, the coordinator sends the joining groups back, and waits for the group
    with the newest state (``FleetCoordinator._send_back``).
 
-A round here is not the fleet's ``begin_round``, which only DiLoCo calls.
+``comms/fleet/__init__.py`` says what happens if the coordinator dies.  A round here is not the
+fleet's ``begin_round``, which ``SyncStrategy`` never calls.
 
 Unlike torchft, a step asks the coordinator nothing while the membership is unchanged, and by
 default a failure does not discard the survivors' gradients.  A joining group reads from several

@@ -282,8 +282,8 @@ class FleetMember:
         membership is changing, and while the fleet has too few groups.
 
         The data is sharded over the members of the *previous* round.  All groups agree on those,
-        even if only some have heard of a later failure.  A group that has just joined is not among
-        them, so it draws the first member's batches, and its gradients are discarded.
+        even if only some have heard of a later failure.  A joining group that is not among
+        them draws the first member's batches, and its gradients are discarded.
 
         Args:
             step: the number of completed steps, which must be equal in all groups.

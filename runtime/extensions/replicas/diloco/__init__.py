@@ -36,8 +36,9 @@ If a group dies in the middle of a round:
    exchange is running, the fleet completes it or repeats it without that group
    (``comms/fleet/protocol/verdicts.py``).  The divisor counts only the groups in the sum, so the
    survivors' outer weights stay identical.
-2. The group restarts from its own snapshot, which includes a contribution that it has not merged
-   yet.  If it has missed no exchange (``Progress.can_resume``), it keeps its local weights.
+2. The group restarts from its own snapshot.  It keeps its local weights if it is still in the
+   roster, and the fleet's newest exchange is merged or pending in that snapshot
+   (``Progress.can_resume``).  Only an exchange with overlap can be pending in a snapshot.
 3. Otherwise it fetches the outer state while the others keep training (``transfer.py``).  If its
    donor dies, it asks another.  It joins the roster at the merge of a later exchange, and starts
    from the outer weights.  Until then its weight is zero, so its own death costs no work.
