@@ -213,7 +213,7 @@ class FleetCoordinator:
         self._peers.tick()
         self._peers.forget(self._is_in_any_view)
         members = self._hard.view.members
-        self._stuck_ticks += any(s.stall is Stall.STUCK for s in self._peers.of(members))
+        self._stuck_ticks += any(s.stall is Stall.STUCK for s in self._peers.statuses_of(members))
         self._router.tick()
         self._join_retries.tick()
         self._silent_links.tick(members)
@@ -239,7 +239,7 @@ class FleetCoordinator:
 
     def refuse(self, peer: int, incarnation: int, why: str) -> None:
         """Evict for good an incarnation that has sent an impossible message."""
-        self._peers.give_up(peer, incarnation, f"it is broken: {why}")
+        self._peers.evict(peer, incarnation, f"it is broken: {why}")
         self._has_new_input = True
 
     def reorder(self, order: Sequence[int]) -> None:
@@ -342,7 +342,7 @@ class FleetCoordinator:
         self._stuck_ticks = 0
         self._member_sets.clear()
         if phase is not Phase.HALTING:  # silence timers keep running in a halt
-            self._peers.rest()
+            self._peers.stop_pinging()
         self._peers.accuse(set())
         self._outbox.add_all()
         if why:
@@ -352,8 +352,8 @@ class FleetCoordinator:
         """Wait until each stored member has reported or is gone, then carry on or halt."""
         view = self._hard.view
         broken = self._hard.halting or self._why_ring_broke(view)
-        self._peers.ask(patiently=not broken and self._peers.at_ease(view.number))
-        reported = len(self._peers.of(view.members))
+        self._peers.ping_if_due(patiently=not broken and self._peers.all_running_in(view.number))
+        reported = len(self._peers.statuses_of(view.members))
         awaited = len(self._peers.present(view.members)) * self._width
         if reported < awaited:
             return
@@ -462,21 +462,21 @@ class FleetCoordinator:
             return
 
         # An absurd count would put the view's start where the other peers never arrive.
-        if too_far_ahead := ahead(self._peers.of(self._hard.view.members)):
+        if too_far_ahead := ahead(self._peers.statuses_of(self._hard.view.members)):
             why = f"it has begun more than {AHEAD_MAX} operations before the others"
             self.refuse(too_far_ahead[0].peer, too_far_ahead[0].incarnation, why)
             return
 
-        first = first_of(self._peers.of(holders))
+        first = first_of(self._peers.statuses_of(holders))
         self._grant(replace(self._next, first=first), before=self._hard.view)
 
     def _halting(self) -> None:
         """Once all survivors have halted, decide their open operations and grant their view."""
         # 1. Wait until each member has halted, is gone or is leaving.  The verdicts are safe only
         # if they rest on the report of every survivor.
-        self._peers.ask()
+        self._peers.ping_if_due()
         base = self._base_view()
-        reports = self._peers.of(base.members)
+        reports = self._peers.statuses_of(base.members)
         self._peers.accuse({lost.peer for report in reports for lost in report.lost})
         survivors = tuple(m for m in self._peers.present(base.members) if not self._peers.leaves(m))
         if not self._all_at(survivors, Stage.HALTED):
@@ -498,7 +498,7 @@ class FleetCoordinator:
         survivors = self._route(survivors, unconnected)
 
         # 4. Grant the view, with the verdicts.
-        reports = self._peers.of(survivors)
+        reports = self._peers.statuses_of(survivors)
         view = View(
             self._hard.number,
             survivors,
@@ -564,10 +564,10 @@ class FleetCoordinator:
         else:
             # Some peers may have yet to reach the view's first operation, which can take long.  So
             # only the time for which operations are stuck counts towards a halt.
-            stuck = any(status.stall is Stall.STUCK for status in self._peers.of(movers))
+            stuck = any(status.stall is Stall.STUCK for status in self._peers.statuses_of(movers))
             if not stuck:
                 self._stuck_ticks = 0
-            self._peers.ask(patiently=self._ticks > self._limits.change_ticks and not stuck)
+            self._peers.ping_if_due(patiently=self._ticks > self._limits.change_ticks and not stuck)
 
             # After a halt the peers reconnect, and report a failure only after their own timeout.
             ticks_max = self._limits.change_ticks if view.halted else self._limits.link_ticks
@@ -584,7 +584,7 @@ class FleetCoordinator:
         number = self._hard.number + 1
         self._hard = replace(self._hard, number=number)
         ring = members if ordered else (self._router.detour(members) or members)
-        places = tuple(status.place for status in self._peers.of(ring))
+        places = tuple(status.place for status in self._peers.statuses_of(ring))
         self._next = View(number, ring, places)
         self._enter(Phase.PREPARING)
 
@@ -596,9 +596,9 @@ class FleetCoordinator:
         view = self._hard.view
         joiners = [member for member in self._next.members if not self._is_in(member, view)]
         reorders = not joiners and len(self._next.members) == len(view.members)
-        stuck = any(status.stall is Stall.STUCK for status in self._peers.of(view.members))
+        stuck = any(status.stall is Stall.STUCK for status in self._peers.statuses_of(view.members))
         # Retrying a dead link takes a connection timeout, in which nobody waits for an answer.
-        self._peers.ask(patiently=reorders and self._phase is Phase.PREPARING and not stuck)
+        self._peers.ping_if_due(patiently=reorders and self._phase is Phase.PREPARING and not stuck)
 
         # 1. A failure of the running ring takes precedence.
         if why := self._why_failed(view):
@@ -661,7 +661,7 @@ class FleetCoordinator:
         for member in members:
             for peer in self._peers.numbers(member):
                 why = "the groups with the fleet's state went before it had that: it joins again"
-                self._peers.give_up(peer, member.incarnation, why)
+                self._peers.evict(peer, member.incarnation, why)
         return True
 
     def _refuse_joiners(self, joiners: Sequence[Member]) -> None:
@@ -669,7 +669,7 @@ class FleetCoordinator:
         for joiner in joiners:
             for peer in self._peers.numbers(joiner):
                 why = "it could not be connected with the others: it has to join again"
-                self._peers.give_up(peer, joiner.incarnation, why)
+                self._peers.evict(peer, joiner.incarnation, why)
 
     def _postpone_joiners(self, joiners: Sequence[Member], unconnected: Sequence[Link]) -> None:
         """Make the joiners at the failed links try again later, so that the others can join now.
@@ -691,7 +691,7 @@ class FleetCoordinator:
             will_retry = self._join_retries.failed(joiner, why)
             if not will_retry:
                 for peer in self._peers.numbers(joiner):
-                    self._peers.give_up(peer, joiner.incarnation, why, Farewell.UNFIT)
+                    self._peers.evict(peer, joiner.incarnation, why, Farewell.UNFIT)
 
     def _halt(self, why: str) -> None:
         """Begin a change that stops all rings.  It replaces any change in progress."""
@@ -748,10 +748,10 @@ class FleetCoordinator:
         """Evict the peers that have not stopped their rings within ``halt_ticks``."""
         if self._ticks <= self._limits.halt_ticks:
             return
-        for status in self._peers.of(members):
+        for status in self._peers.statuses_of(members):
             if self._stage_of(status.peer) is not Stage.HALTED:
                 why = "it answers, but its ring does not stop"
-                self._peers.give_up(status.peer, status.incarnation, why)
+                self._peers.evict(status.peer, status.incarnation, why)
 
     # ------------------------------------------------------------------ failures and joiners
 
@@ -771,7 +771,7 @@ class FleetCoordinator:
 
     def _why_ring_broke(self, view: View) -> str:
         """Describe the first report of a lost neighbour in the view's rings, or return ""."""
-        for status in self._peers.of(view.members):
+        for status in self._peers.statuses_of(view.members):
             for lost in status.lost:
                 if lost.number == view.number:  # a ring that was only prepared does not count
                     return f"peer {status.peer} lost peer {lost.peer}: {lost.why}"
@@ -779,14 +779,14 @@ class FleetCoordinator:
 
     def _check_stalls(self, members: Sequence[Member]) -> str:
         """Ping the peers while any reports a stall.  Return a reason to halt, or "" if none."""
-        stalls = {status.stall for status in self._peers.of(members)}
+        stalls = {status.stall for status in self._peers.statuses_of(members)}
         if stalls <= {Stall.NO}:
             self._stuck_ticks = 0
-            self._peers.rest()
+            self._peers.stop_pinging()
             return ""
 
         # Waiting for a slow member to begin is normal, so it gets the longer timeout.
-        self._peers.ask(patiently=Stall.STUCK not in stalls)
+        self._peers.ping_if_due(patiently=Stall.STUCK not in stalls)
         if why := self._why_absent(members):
             return why
         if Stall.NO in stalls:  # some peers are not stalled, and the others may be waiting for them
@@ -800,14 +800,14 @@ class FleetCoordinator:
         # A member's count starts again unless it is late on every tick.
         previous_ticks = self._late_ticks
         self._late_ticks = {}
-        statuses = self._peers.of(self._hard.view.members)
+        statuses = self._peers.statuses_of(self._hard.view.members)
         overdue = next((status for status in statuses if status.stall is Stall.OVERDUE), None)
         if overdue is None or self._phase is Phase.HALTING:
             return
 
         for member in self._hard.view.members:
             # Peers that use another view do not take part in the overdue operation.
-            stalls = {s.stall for s in self._peers.of((member,)) if s.view == overdue.view}
+            stalls = {s.stall for s in self._peers.statuses_of((member,)) if s.view == overdue.view}
             # A member is late if one of its ranks waits for nothing, and none is overdue itself.
             if Stall.NO not in stalls or Stall.OVERDUE in stalls:
                 continue
@@ -815,7 +815,7 @@ class FleetCoordinator:
             if self._late_ticks[member] > self._limits.silence_ticks:
                 for peer in self._peers.numbers(member):
                     why = "it kept the others waiting beyond their deadline"
-                    self._peers.give_up(peer, member.incarnation, why)
+                    self._peers.evict(peer, member.incarnation, why)
 
     def _joiners(self) -> tuple[Member, ...]:
         """Return the groups that may be admitted now, and refuse those that never can be.
@@ -825,7 +825,7 @@ class FleetCoordinator:
         newest = {member.member: member.incarnation for member in self._hard.seen}
         candidates = [
             member
-            for member in self._peers.complete()
+            for member in self._peers.connected_members()
             if member.incarnation > newest.get(member.member, -1) and not self._peers.leaves(member)
         ]
         # A joiner that came before the founders does not decide which settings are right.
@@ -842,9 +842,9 @@ class FleetCoordinator:
         a fleet without members, they must equal those of the joiner ``first``.
         """
         others = self._hard.view.members or (first,)
-        reported = (self._peers.of((member,)) for member in others)
+        reported = (self._peers.statuses_of((member,)) for member in others)
         reference = next((statuses[0] for statuses in reported if statuses), None)
-        settings = self._peers.of((joiner,))[0].terms
+        settings = self._peers.statuses_of((joiner,))[0].terms
         fleet_settings = reference.terms if reference is not None else settings
         run_ended = self._hard.ended_s > 0
         refused = refusal(joiner.member, settings, fleet_settings, run_ended=run_ended)
@@ -853,14 +853,14 @@ class FleetCoordinator:
 
         why, farewell = refused
         for peer in self._peers.numbers(joiner):
-            self._peers.give_up(peer, joiner.incarnation, why, farewell)
+            self._peers.evict(peer, joiner.incarnation, why, farewell)
             self._outbox.add(peer)
         self._announce("warning", f"replica group {joiner.member} is not let in: {why}")
         return False
 
     def _any_behind(self, members: Sequence[Member]) -> bool:
         """Return whether any peer of ``members`` does not use the newest view yet."""
-        return any(s.view < self._hard.view.number for s in self._peers.of(members))
+        return any(s.view < self._hard.view.number for s in self._peers.statuses_of(members))
 
     def _all_at(self, members: Sequence[Member], *stages: Stage) -> bool:
         """Return whether every peer of ``members`` is at one of ``stages`` in this change."""

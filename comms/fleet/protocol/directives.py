@@ -76,7 +76,7 @@ class FleetOutbox:
         if self._last_ping < self._peers.ping:
             self._last_ping = self._peers.ping
             self.add_all()
-        statuses = [self._peers.linked(peer) for peer in sorted(self._due)]
+        statuses = [self._peers.status_if_connected(peer) for peer in sorted(self._due)]
         self._due.clear()
         return tuple(
             (status.peer, self._directive(status, hard, next_view, change))
@@ -113,7 +113,7 @@ class FleetOutbox:
         # The peer is in no view.  It waits to be admitted, unless it was evicted, has been in a
         # view before or wants to leave.
         seen_incarnations = (m.incarnation for m in hard.seen if m.member == member.member)
-        why = self._peers.why_ended(status.peer, status.incarnation)
+        why = self._peers.why_evicted(status.peer, status.incarnation)
         was_in = status.view or status.incarnation <= next(seen_incarnations, -1)
         if why or was_in or self._peers.leaves(member):
             reason = why or "the fleet goes on without it: it has to join again"

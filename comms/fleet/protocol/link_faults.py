@@ -53,7 +53,7 @@ class LinkFaults:
         """Return the (receiver, sender) peers of the links with corrupt data in ``view``."""
         return [
             (status.peer, lost.peer)
-            for status in self._peers.of(members)
+            for status in self._peers.statuses_of(members)
             for lost in status.lost
             if lost.garbled and lost.number == view
         ]
@@ -66,7 +66,7 @@ class LinkFaults:
         for member in members:
             if worst is not None and worst in self._peers.numbers(member):
                 why = "what it and its neighbours said to each other made no sense, again"
-                self._peers.give_up(worst, member.incarnation, why)
+                self._peers.evict(worst, member.incarnation, why)
         return self._peers.present(members)
 
     def unconnected_links(self, view: View) -> list[Link]:
@@ -81,7 +81,7 @@ class LinkFaults:
         of that other neighbour may arrive first, and names the wrong link.  So a broken connection
         counts only once every peer has either built its ring or reported a failure.
         """
-        statuses = self._peers.of(view.members)
+        statuses = self._peers.statuses_of(view.members)
         failed = {s.peer for s in statuses if any(lost.number == view.number for lost in s.lost)}
         others = (status.peer for status in statuses if status.peer not in failed)
         return bool(failed) and (
@@ -101,7 +101,7 @@ class LinkFaults:
         """Return the sets of members, two or one, that could not connect in ``view``."""
         return {
             frozenset((status.peer // self._width, lost.peer // self._width))
-            for status in self._peers.of(view.members)
+            for status in self._peers.statuses_of(view.members)
             for lost in status.lost
             if not lost.reached and lost.number == view.number
         }
@@ -141,7 +141,7 @@ class LinkFaults:
             if self._peers.present((kept,)):
                 why = self.explain(evicted, kept, failed_view)
                 for peer in self._peers.numbers(evicted):
-                    self._peers.give_up(peer, evicted.incarnation, why)
+                    self._peers.evict(peer, evicted.incarnation, why)
         return self._peers.present(members)
 
     def explain(self, member: Member, other: Member, view: int) -> str:
@@ -159,7 +159,7 @@ class LinkFaults:
         # does.
         reports = [
             f" (group {status.peer // self._width}: {lost.why.partition('): ')[2] or lost.why})"
-            for status in self._peers.of(ends)
+            for status in self._peers.statuses_of(ends)
             for lost in status.lost
             if not lost.reached and lost.number == view and lost.peer // self._width in numbers
         ]
@@ -191,14 +191,14 @@ class SilentLinks:
         old_suspects = self._suspects
         self._suspects = {}
 
-        for status in peers.of(members):
+        for status in peers.statuses_of(members):
             if status.unacknowledged is None:
                 continue
             ends = status.peer, status.unacknowledged
             link = ends[0] // self._width, ends[1] // self._width
             # A host that is cut off as a whole is no dead link, and has its own timeout.  With -1,
             # any ping counts.
-            if link[0] == link[1] or not all(peers.answers(end, -1) for end in ends):
+            if link[0] == link[1] or not all(peers.is_responsive(end, -1) for end in ends):
                 continue
 
             key = status.view, *ends
@@ -206,7 +206,7 @@ class SilentLinks:
             self._suspects[key] = first_ping, since
             # Both ends must have proved to be alive after the link fell silent.
             overdue = self._now - since >= self._silence_ticks
-            if overdue and all(peers.answers(end, first_ping) for end in ends):
+            if overdue and all(peers.is_responsive(end, first_ping) for end in ends):
                 self._dead[link] = status.view
 
     def of(self, view: View) -> list[Link]:

@@ -1,9 +1,11 @@
 """The fleet coordinator's record of each peer, and its failure detector.
 
-There are no heartbeats.  The coordinator pings the peers only while something is wrong or a view is
-changing (:meth:`Peers.ask`).  A peer is *gone* if it has restarted, if the coordinator has evicted
-it, or if it never reports to a new coordinator.  While pings go out, it is also gone if its
-connection has ended or it stays silent for too long.  A member is gone if any of its peers is.
+There are no heartbeats.  The coordinator pings the peers only while it takes over from an earlier
+one, while a view is changing, or while a peer reports that it waits (:meth:`Peers.ping_if_due`).
+
+A peer is *gone* if it has restarted, if the coordinator has *evicted* it for a fault, or if it
+never reports to a new coordinator.  While pings go out, it is also gone if its connection has ended
+or it stays silent for too long.  A member is gone if any of its peers is.
 """
 
 from __future__ import annotations
@@ -28,7 +30,8 @@ class Limits:
             (``fleet.silence_s``).  It also limits a link's silence, and a member's lateness.
         patient_ticks: for a peer to answer a ping while the others only wait for it to begin an
             operation (``fleet.idle_timeout_s``).
-        halt_ticks: for a peer that answers pings to stop its ring.
+        halt_ticks: for a peer that answers pings to stop its ring.  A disconnected peer's record is
+            kept for as long.
         link_ticks: for operations that are stuck although all peers answer, before a halt.
         change_ticks: for the peers to build a new ring and hold.
         find_ticks: for the peers to find a new coordinator, before their silence counts.
@@ -54,10 +57,10 @@ class _Record:
 
     incarnation: int
     status: PeerStatus | None = None  # the newest one; None until the first arrives
-    linked: bool = False  # the peer is connected to the coordinator
+    is_connected: bool = False  # to the coordinator
     down_ticks: int = 0  # time since that connection ended
-    silent_ticks: int = 0  # time for which it has owed an answer to a ping
-    ended: str = ""  # why it was evicted; empty if it was not
+    silent_ticks: int = 0  # time since its newest status, while it owes an answer to a ping
+    eviction_reason: str = ""  # empty unless it was evicted
     farewell: Farewell = Farewell.COME_AGAIN
 
 
@@ -75,7 +78,7 @@ class Peers:
         self._findable_ticks = 0  # time that peers have had to find this coordinator
         self._pinging = False
         self._ticks_since_ping = 0
-        self._silence_ticks = limits.silence_ticks  # the timeout that ask() has chosen
+        self._silence_ticks = limits.silence_ticks  # the timeout that ping_if_due() has chosen
         self._ping_interval_ticks = max(1, limits.silence_ticks // 2)
         self._ping_sent_at: dict[int, int] = {}  # the tick of each recent ping, by its number
         self._delays_ticks: deque[int] = deque([0], _DELAYS_KEPT)  # how long recent answers took
@@ -93,20 +96,21 @@ class Peers:
             self._findable_ticks += 1
 
         # A peer owes an answer only to a ping that another peer has answered.  If none answers, the
-        # fault may be this coordinator's own, and it must not evict the whole fleet.
+        # fault may be this coordinator's own, and it must not evict the whole fleet.  A pong above
+        # the newest ping answers an earlier coordinator.
         pongs = [status.pong for status in self.statuses()]
         answered = max((pong for pong in pongs if pong <= self.ping), default=0)
         for record in self._records.values():
-            record.down_ticks = 0 if record.linked else record.down_ticks + 1
+            record.down_ticks = 0 if record.is_connected else record.down_ticks + 1
             is_behind = record.status is None or record.status.pong < answered
             owes_answer = self._pinging and is_behind
             record.silent_ticks = record.silent_ticks + 1 if owes_answer else 0
 
-    def ask(self, *, patiently: bool = False) -> None:
+    def ping_if_due(self, *, patiently: bool = False) -> None:
         """Start pinging all peers, or send the next ping if it is due.
 
-        The coordinator calls this repeatedly while it waits for its peers, and :meth:`rest`
-        afterwards.  ``patiently`` chooses the longer timeout, ``patient_ticks``.
+        The coordinator calls this repeatedly while it waits for its peers, and afterwards
+        :meth:`stop_pinging`.  ``patiently`` chooses the longer timeout, ``patient_ticks``.
         """
         limits = self._limits
         self._silence_ticks = limits.patient_ticks if patiently else limits.silence_ticks
@@ -124,19 +128,22 @@ class Peers:
         """
         self._accused = peers
 
-    def rest(self) -> None:
+    def stop_pinging(self) -> None:
         """Stop pinging and reset the silence timers."""
         self._pinging = False
         for record in self._records.values():
             record.silent_ticks = 0
 
     def accept(self, status: PeerStatus) -> bool:
-        """Store a peer's status unless it is stale, and return whether it was new."""
+        """Store a peer's status unless it is stale, and return whether it was new.
+
+        A peer whose ``Place`` has changed within one incarnation is evicted.
+        """
         record = self._record(status.peer, status.incarnation)
         if record is None or (record.status and record.status.sequence >= status.sequence):
             return False
         if record.status and record.status.place != status.place:
-            self.give_up(status.peer, status.incarnation, "it says to be somewhere else")
+            self.evict(status.peer, status.incarnation, "it says to be somewhere else")
 
         # Measure how long answers take.  A waiting joiner is left out, because it answers quickly
         # however busy the members are.
@@ -153,22 +160,22 @@ class Peers:
         """Record that a peer has connected."""
         record = self._record(peer, incarnation)
         if record is not None:
-            record.linked = True
+            record.is_connected = True
             record.down_ticks = 0
 
     def disconnected(self, peer: int, incarnation: int) -> None:
         """Record that a peer's connection has ended."""
         record = self._records.get(peer)
         if record is not None and record.incarnation == incarnation:
-            record.linked = False
+            record.is_connected = False
 
-    def give_up(
+    def evict(
         self, peer: int, incarnation: int, why: str, farewell: Farewell = Farewell.COME_AGAIN
     ) -> None:
         """Evict an incarnation: it is gone, whatever it reports later.  The first reason stays."""
         record = self._record(peer, incarnation)
-        if record is not None and not record.ended:
-            record.ended = why
+        if record is not None and not record.eviction_reason:
+            record.eviction_reason = why
             record.farewell = farewell
 
     def why_gone(self, member: Member) -> str:
@@ -188,12 +195,12 @@ class Peers:
             return "it has begun anew"
         # While nothing is wrong, a peer may be disconnected or silent: its ring does not need the
         # coordinator.
-        if record.ended or not self._pinging:
-            return record.ended
+        if record.eviction_reason or not self._pinging:
+            return record.eviction_reason
 
         may_still_arrive = record.status is None and self._is_new()
         grace_ticks = 0 if peer in self._accused else limits.reconnect_ticks + 1
-        if not record.linked and record.down_ticks >= grace_ticks and not may_still_arrive:
+        if not record.is_connected and record.down_ticks >= grace_ticks and not may_still_arrive:
             return "its connection ended"
         return "it does not answer" if record.silent_ticks > self._silent_ticks_max() else ""
 
@@ -207,13 +214,13 @@ class Peers:
         slow_ticks = delays_ticks[3 * (len(delays_ticks) - 1) // 4]  # the upper quartile
         return self._silence_ticks + _DELAY_FACTOR * slow_ticks
 
-    def answers(self, peer: int, since_ping: int) -> bool:
+    def is_responsive(self, peer: int, since_ping: int) -> bool:
         """Return whether a peer is connected, and has answered a ping after ``since_ping``.
 
         The result is False if the peer is already late with a newer answer, even within the
         timeout.
         """
-        status = self.linked(peer)
+        status = self.status_if_connected(peer)
         prompt_ticks = self._silent_ticks_max() - self._silence_ticks + self._ping_interval_ticks
         return (
             status is not None
@@ -221,33 +228,35 @@ class Peers:
             and self._records[peer].silent_ticks <= prompt_ticks
         )
 
-    def at_ease(self, view: int) -> bool:
+    def all_running_in(self, view: int) -> bool:
         """Return whether all known peers use ``view``, and none is stalled or leaving."""
         return all(
             status.view == view and status.stall is Stall.NO and not status.leaving
             for status in self.statuses()
         )
 
-    def why_ended(self, peer: int, incarnation: int) -> str:
+    def why_evicted(self, peer: int, incarnation: int) -> str:
         """Return why an incarnation was evicted, or "" if it was not."""
         record = self._records.get(peer)
-        return record.ended if record is not None and record.incarnation == incarnation else ""
+        if record is None or record.incarnation != incarnation:
+            return ""
+        return record.eviction_reason
 
     def farewell(self, peer: int) -> Farewell:
         """Return whether a peer that has to leave may rejoin after a restart."""
         record = self._records.get(peer)
         return record.farewell if record is not None else Farewell.COME_AGAIN
 
-    def linked(self, peer: int) -> PeerStatus | None:
+    def status_if_connected(self, peer: int) -> PeerStatus | None:
         """Return a peer's newest status if the peer is connected, and otherwise None."""
         record = self._records.get(peer)
-        return record.status if record is not None and record.linked else None
+        return record.status if record is not None and record.is_connected else None
 
     def forget(self, keep: Callable[[Member], bool]) -> None:
         """Drop the records of long-disconnected peers, unless ``keep`` is true of their member."""
         for peer, record in list(self._records.items()):
-            gone = not record.linked and record.down_ticks > self._limits.halt_ticks
-            if gone and not keep(Member(peer // self._width, record.incarnation)):
+            is_expired = not record.is_connected and record.down_ticks > self._limits.halt_ticks
+            if is_expired and not keep(Member(peer // self._width, record.incarnation)):
                 del self._records[peer]
 
     def newest(self, peer: int) -> PeerStatus | None:
@@ -259,7 +268,7 @@ class Peers:
         """Return the newest status of every peer, by peer number."""
         return [r.status for _, r in sorted(self._records.items()) if r.status is not None]
 
-    def of(self, members: Sequence[Member]) -> list[PeerStatus]:
+    def statuses_of(self, members: Sequence[Member]) -> list[PeerStatus]:
         """Return the newest statuses of the members' peers, from these incarnations only."""
         statuses = []
         for member in members:
@@ -279,7 +288,7 @@ class Peers:
 
     def leaves(self, member: Member) -> bool:
         """Return whether all known peers of a member have asked to leave."""
-        statuses = self.of((member,))
+        statuses = self.statuses_of((member,))
         return bool(statuses) and all(status.leaving for status in statuses)
 
     def stage(self, peer: int, change: int) -> Stage:
@@ -289,7 +298,7 @@ class Peers:
             return Stage.NONE
         return status.stage
 
-    def complete(self) -> tuple[Member, ...]:
+    def connected_members(self) -> tuple[Member, ...]:
         """Return the groups whose ranks are all connected and have reported, in one incarnation."""
         members = []
         for number in sorted({peer // self._width for peer in self._records}):
@@ -297,7 +306,8 @@ class Peers:
             records = [self._records.get(peer) for peer in peers]
             # None stands for a rank that is unknown, disconnected or evicted.
             incarnations = {
-                r.incarnation if r and r.linked and not r.ended else None for r in records
+                r.incarnation if r and r.is_connected and not r.eviction_reason else None
+                for r in records
             }
             if len(incarnations) != 1:
                 continue

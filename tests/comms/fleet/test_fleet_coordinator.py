@@ -171,7 +171,7 @@ def test_idle_newcomers_do_not_set_the_pace_for_members_that_work() -> None:
         answer(peer, 0)
     gone = []
     for tick in range(60):
-        peers.ask()
+        peers.ping_if_due()
         for member in (0, 1) if tick < 20 else (1,):
             answer(member, max(0, peers.ping - 2))  # four ticks late
         for peer in range(2, 10):

@@ -151,7 +151,7 @@ def test_scenario(scenario, seeds):
         (RingRouter, "detour", lambda self, members: None),
         (RingRouter, "wanted", lambda self, members: tuple(members)),
         (RingRouter, "repair", lambda self, ring: self.detour(ring) if self._recent else ring),
-        (Peers, "answers", lambda self, peer, since_ping: True),
+        (Peers, "is_responsive", lambda self, peer, since_ping: True),
         (SilentLinks, "tick", lambda self, members: None),
     ],
     ids=["no detour", "no retry", "forgets dead links", "blames links for hosts", "ignores TCP"],

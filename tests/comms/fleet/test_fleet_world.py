@@ -208,11 +208,11 @@ def test_who_does_not_answer_is_silent_only_if_others_answer() -> None:
         peers.connected(status.peer, 1)
         peers.accept(status)
     for _ in range(20):
-        peers.ask()
+        peers.ping_if_due()
         peers.tick()
     assert not any(map(peers.why_gone, members))
     for number in range(6):
-        peers.ask()
+        peers.ping_if_due()
         peers.accept(replace(statuses[0], sequence=2 + number, pong=peers.ping))
         peers.accept(replace(statuses[2], sequence=2 + number, pong=peers.ping))
         peers.tick()
@@ -286,7 +286,7 @@ class LetsTheOldBackIn(FleetCoordinator):
     """A member comes back in the life in which it was removed."""
 
     def _joiners(self) -> tuple[Member, ...]:
-        return tuple(m for m in self._peers.complete() if m not in self._hard.view.members)
+        return tuple(m for m in self._peers.connected_members() if m not in self._hard.view.members)
 
 
 class ForgetsTheOldView(FleetCoordinator):
@@ -301,7 +301,7 @@ class HoldsNobody(FleetCoordinator):
 
     def _holding(self) -> None:
         if not self._abandon_if_failed():
-            first = verdicts.first_of(self._peers.of(self._hard.view.members))
+            first = verdicts.first_of(self._peers.statuses_of(self._hard.view.members))
             self._grant(replace(self._next, first=first), before=self._hard.view)
 
 

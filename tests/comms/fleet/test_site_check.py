@@ -359,6 +359,6 @@ def test_an_eviction_names_the_address_that_failed():
     faults, members = LinkFaults(peers, 1), (Member(0, 1), Member(1, 1))
     for views in ((1, 2), (2, 3)):
         faults.evict_unreachable(members, [(0, 1)], views, {0: 1, 1: 1})
-    assert peers.why_ended(1, 1).startswith(
+    assert peers.why_evicted(1, 1).startswith(
         f"it can't connect with replica group 0 (group 1: {reasons[1]}): check their network"
     )
