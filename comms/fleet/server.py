@@ -190,13 +190,14 @@ class FleetServer:
 
         # A launch may replace its own peer at once, as after a restart.  Another launch's peer
         # must be gone first, because two launches may have been given the same group by mistake.
-        # The incarnation is checked again, since a newer one may have connected during the awaits.
         launch = first_message.launch if isinstance(first_message, PeerStatus) else ""
         previous = self._channels.get(peer.node)
-        is_other_launch = previous is not None and self._launches.get(peer.node) != launch
-        if self._is_superseded(peer) or (
-            previous and is_other_launch and not await self._wait_until_gone(previous)
-        ):
+        is_taken = False
+        if previous is not None and self._launches.get(peer.node) != launch:
+            is_taken = not await self._wait_until_gone(previous)
+
+        # A newer incarnation may have connected during the awaits, so check again after the last.
+        if is_taken or self._is_superseded(peer):
             await self._refuse(channel, _NUMBER_TAKEN)
             return
 
