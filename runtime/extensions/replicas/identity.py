@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ftrain.comms.environment import RankEnvironment, rank_environment
@@ -10,6 +11,8 @@ from ftrain.comms.errors import SessionError
 
 if TYPE_CHECKING:
     from ftrain.runtime.state.data.position import DataPosition
+
+_RUNTIME_FOLDER = str(Path(__file__).parents[2])  # a warning names the first frame outside it
 
 # Whether the script has called replica_group(), which suggests that it shards its data itself.
 _script_asked = False
@@ -56,5 +59,5 @@ def assign_data(data: DataPosition, environment: RankEnvironment, shard: bool | 
             "the script called ftrain.replica_group(), and ftrain shards its DataLoader over the "
             "replica groups: pass Session(shard_data=False) if each group has a dataset of its "
             "own, or part of it is skipped; shard_data=True if all have the same",
-            stacklevel=3,
+            skip_file_prefixes=(_RUNTIME_FOLDER,),
         )
