@@ -181,7 +181,7 @@ class Protector:
         self._running: _RunningRound | None = None
         self._deferred: Begin | None = None  # a round that waits for `_rebuilding` to end
         self._rebuilding: VersionId | None = None  # the snapshot that is being rebuilt on this node
-        self._warned_types: set[type] = set()
+        self._warned: set[object] = set()  # the subjects of `_warn_once`
         self._newest_round_version: VersionId | None = None
         self._retries = 0  # how many rounds directly before the newest one had the same snapshot
         self._closed = False
@@ -351,7 +351,8 @@ class Protector:
             return
         error = task.exception()
         if error is not None:
-            self._warn_once(StateError(f"rounds go on no more: {error!r}"))
+            stopped = StateError(f"parity rounds have stopped after an internal error: {error!r}")
+            self._warn_once(stopped, "stopped")
 
     def _send(self, address: Address, message: object) -> None:
         if isinstance(address, int):
@@ -510,11 +511,11 @@ class Protector:
             self._slots.drop(round_)
             self._store.custody.unpin(self._pins.pop(round_, []))
 
-    def _warn_once(self, error: Exception) -> None:
-        """Warn the user, once per type of error."""
-        kind = type(error)
-        if kind not in self._warned_types:
-            self._warned_types.add(kind)
+    def _warn_once(self, error: Exception, subject: str = "") -> None:
+        """Warn the user once per ``subject``, or without one, once per type of error."""
+        key = subject or type(error)
+        if key not in self._warned:
+            self._warned.add(key)
             why = str(error) if isinstance(error, FtrainError | OSError) else repr(error)
             self._on_trouble(f"snapshots are not protected as they should be: {why}")
 
@@ -571,8 +572,8 @@ class Protector:
 
         choice = engine()
         if choice.slow:
-            warning = StateError(f"nothing faster is there than {choice.engine.name}")
-            self._loop.call_soon_threadsafe(self._warn_once, warning)
+            warning = StateError(f"parity is very slow, since only {choice.engine.name} works here")
+            self._loop.call_soon_threadsafe(self._warn_once, warning, "slow engine")
         summer = Summer(choice.engine, before_read)
         reusable = self._slots.reusable
         check = partial(self._raise_if_cancelled, running)

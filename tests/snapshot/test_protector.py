@@ -1,9 +1,11 @@
-"""The rounds that a leader's ``Protector`` opens when it is told its group."""
+"""A leader's ``Protector`` without other nodes: its first round, and its warnings."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
 
+from ftrain.comms.errors import StateError
 from ftrain.comms.protocol.messages import RoundId, VersionId
 from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.parity.protector import Protector
@@ -26,13 +28,8 @@ GROUP = SetGroup(
 )
 
 
-async def first_rounds(adopted):
-    """The snapshots that get a round from a new manager that has adopted this one."""
-    store = SlotStore(run_id="run", slots=2, memory_share_max=0.5)
-    store.custody.seal(0, 0, adopted)
-    store.custody.set_group(GROUP.epoch, [0], BASE)
-    sent = []
-    protector = Protector(
+def new_protector(store, sent, on_trouble=pytest.fail):
+    return Protector(
         store,
         ParitySlots("run", store.budget, lambda *_: None),
         Identity("run", "smp", 0, 100),
@@ -43,12 +40,18 @@ async def first_rounds(adopted):
         address_of=lambda node: "",
         on_made=lambda made: None,
         on_protected=lambda version: None,
-        on_trouble=pytest.fail,
+        on_trouble=on_trouble,
     )
-    try:
+
+
+async def first_rounds(adopted):
+    """The snapshots that get a round from a new manager that has adopted this one."""
+    store = SlotStore(run_id="run", slots=2, memory_share_max=0.5)
+    store.custody.seal(0, 0, adopted)
+    store.custody.set_group(GROUP.epoch, [0], BASE)
+    sent = []
+    with closing(new_protector(store, sent)) as protector:
         protector.set_group(GROUP)
-    finally:
-        protector.close()
     return [message.version for message in sent if isinstance(message, Protect)]
 
 
@@ -56,3 +59,20 @@ async def first_rounds(adopted):
 def test_the_restored_snapshot_gets_a_round_only_until_the_ranks_move_on(adopted, rounds):
     # With two slots, the failure of that round would cost the newer snapshot its parity.
     assert asyncio.run(first_rounds(adopted)) == rounds
+
+
+def test_an_earlier_warning_does_not_hide_that_the_rounds_have_stopped():
+    async def story():
+        store = SlotStore(run_id="run", slots=2, memory_share_max=0.5)
+        with closing(new_protector(store, [], warnings.append)) as protector:
+            for _ in range(2):
+                protector._warn_once(StateError("a header is damaged"))
+            protector._machine.tick = lambda: 1 / 0
+            protector.set_group(GROUP)
+            await asyncio.wait([protector._tick_task])
+
+    warnings = []
+    asyncio.run(story())
+    damaged, stopped = warnings
+    assert damaged.endswith("a header is damaged")
+    assert "parity rounds have stopped" in stopped
