@@ -42,7 +42,8 @@ async def serve_fetch(store: SlotStore, channel: Channel, request: FetchRequest)
 
         reason = ""
         if not images or missing:
-            reason = f"it holds nothing of {request.version} for ranks {missing or 'of any number'}"
+            whom = f"ranks {missing}" if missing else "any rank"
+            reason = f"it holds nothing of {request.version} for {whom}"
         await channel.send(FetchDone(reason))
     finally:
         store.custody.unpin(places)
@@ -85,10 +86,12 @@ def fetch_images(
             if isinstance(message, Working):
                 on_progress()
                 continue
-            if not isinstance(message, FetchedImage) or not (
-                0 < message.sent_bytes <= message.nbytes < _IMAGE_BYTES_MAX
-            ):
+            if not isinstance(message, FetchedImage):
                 raise RemoteProtocolError(f"{address} answered with a {type(message).__name__}")
+            if not 0 < message.sent_bytes <= message.nbytes < _IMAGE_BYTES_MAX:
+                raise RemoteProtocolError(
+                    f"{address} announced {message.sent_bytes} of {message.nbytes} bytes"
+                )
 
             buffer = map_lazily(message.nbytes)
             channel.receive_into(buffer[: message.sent_bytes])

@@ -241,7 +241,7 @@ class FleetServer:
                     continue
                 if isinstance(message, LinkCounters):
                     if why := fault_of_counters(message):
-                        raise RemoteProtocolError(f"{peer} sent what can't be: {why}")
+                        raise RemoteProtocolError(f"{peer} sent an invalid message: {why}")
                     self._machine.link_counters(peer.node, message)
                     continue
 
@@ -249,10 +249,10 @@ class FleetServer:
                 if not isinstance(message, PeerStatus) or (
                     (message.peer, message.incarnation) != (peer.node, peer.incarnation)
                 ):
-                    raise RemoteProtocolError(f"{peer} sent what it may not say")
+                    raise RemoteProtocolError(f"{peer} sent a message that is not its own status")
                 if why := fault_of_status(message):
                     self._machine.refuse(peer.node, peer.incarnation, why)
-                    raise RemoteProtocolError(f"{peer} sent what can't be: {why}")
+                    raise RemoteProtocolError(f"{peer} sent an invalid message: {why}")
                 self._machine.receive(message)
                 self._output_due.set()
         finally:

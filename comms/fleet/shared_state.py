@@ -270,7 +270,7 @@ def _all_gather(fleet: Fleet, message: StateWord) -> dict[int, StateWord]:
         end = _LENGTH_BYTES + int.from_bytes(data[:_LENGTH_BYTES], "little")
         decoded = wire.decode(data[_LENGTH_BYTES:end])
         if not isinstance(decoded, StateWord):
-            raise RemoteProtocolError(f"member {member} said what it may not say")
+            raise RemoteProtocolError(f"member {member} sent an unexpected message")
         messages[member] = decoded
     return dict(sorted(messages.items()))
 

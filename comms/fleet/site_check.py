@@ -129,7 +129,7 @@ class SiteChecks:
             async with asyncio.timeout(_CHECK_S):
                 request = await channel.receive()
                 if not isinstance(request, CheckSite) or fault_of_check(request):
-                    raise RemoteProtocolError(f"{channel.peer} sent what it may not say")
+                    raise RemoteProtocolError(f"{channel.peer} sent an unexpected message")
 
                 async with aclosing(_CheckedSite(channel)) as checked:
                     report = await self._connect_both_ways(
@@ -343,7 +343,7 @@ async def check_site(
             repeating.cancel()
 
     if not isinstance(message, SiteReport):
-        raise RemoteProtocolError(f"{coordinator} sent what it may not say")
+        raise RemoteProtocolError(f"{coordinator} sent an unexpected message")
     return message
 
 

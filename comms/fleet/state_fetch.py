@@ -134,7 +134,7 @@ class Fetcher:
             channel.receive_into(encoded)
             message = wire.decode(memoryview(encoded))
             if not isinstance(message, StateContent):
-                raise RemoteProtocolError(f"{channel.peer} sent what it may not say")
+                raise RemoteProtocolError(f"{channel.peer} sent an unexpected message")
             digest = xxhash.xxh3_128_digest(encoded)
             return Found(peer, address, answer.revision, message.content, message.small, digest)
 
@@ -265,7 +265,7 @@ def _request(channel: BlockingChannel, request: StateAsk) -> StateAnswer:
     channel.send(request)
     answer = channel.receive()
     if not isinstance(answer, StateAnswer):
-        raise RemoteProtocolError(f"{channel.peer} sent what it may not say")
+        raise RemoteProtocolError(f"{channel.peer} sent an unexpected message")
     return answer
 
 

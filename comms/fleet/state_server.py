@@ -75,7 +75,7 @@ class StateServer:
         """Receive one request and answer it."""
         request = channel.receive()
         if not isinstance(request, StateAsk):
-            raise RemoteProtocolError(f"{channel.peer} sent what it may not say")
+            raise RemoteProtocolError(f"{channel.peer} sent an unexpected message")
 
         snapshot = self._find(request.name)
         if not isinstance(snapshot, Snapshot):  # it is a ready-made answer, or None

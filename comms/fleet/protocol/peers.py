@@ -143,7 +143,7 @@ class Peers:
         if record is None or (record.status and record.status.sequence >= status.sequence):
             return False
         if record.status and record.status.place != status.place:
-            self.evict(status.peer, status.incarnation, "it says to be somewhere else")
+            self.evict(status.peer, status.incarnation, "its address has changed")
 
         # Measure how long answers take.  A waiting joiner is left out, because it answers quickly
         # however busy the members are.
@@ -190,9 +190,9 @@ class Peers:
         limits = self._limits
         record = self._records.get(peer)
         if record is None or record.incarnation < incarnation:
-            return "" if self._is_new() else "it was not heard of"
+            return "" if self._is_new() else "it has not contacted this coordinator"
         if record.incarnation > incarnation:
-            return "it has begun anew"
+            return "it has restarted"
         # While nothing is wrong, a peer may be disconnected or silent: its ring does not need the
         # coordinator.
         if record.eviction_reason or not self._pinging:
