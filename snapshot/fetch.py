@@ -5,7 +5,8 @@ snapshot's *head*: the header, the index and the chunk table. From those it lear
 needs, and gets them through its own manager (``fetcher.py``).
 
 The client sends a :class:`FetchRequest`. The server answers with a :class:`FetchedImage` and the
-bytes for each rank, and ends with :class:`FetchDone`.
+bytes for each rank, and ends with :class:`FetchDone`. While it is still rebuilding the snapshot, it
+first sends ``Working`` messages.
 
 An ``image`` is one rank's snapshot, and a ``version`` is a snapshot's ID. An image that is not
 ``whole`` has only the non-sharded state, which nodes keep for each other's ranks.
@@ -29,7 +30,10 @@ _TIMEOUT_S = 10.0  # how long the connection may go without any progress
 
 
 async def serve_fetch(store: SlotStore, channel: Channel, request: FetchRequest) -> None:
-    """Answer one request in the manager's event loop. No rank can overwrite what is being sent."""
+    """Answer one request. ``Manager._from_node`` calls this in the manager's event loop.
+
+    The slots are pinned meanwhile, so that no rank overwrites what is being sent.
+    """
     images = store.images(request.version, request.ranks)
     missing = sorted(set(request.ranks) - {image.rank for image in images})
     places = places_of(images)

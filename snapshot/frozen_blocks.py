@@ -82,7 +82,11 @@ class FrozenBlocks:
         self._links.pop((rank, slot), None)
 
     def drop_unused(self, rank: int) -> dict[int, int]:
-        """Close the rank's blocks that no slot links to, and return their sizes by number."""
+        """Close the rank's blocks that no slot links to, and return their sizes by number.
+
+        ``SlotStore.drop_blocks`` calls this after updating the links. A new block looks unused
+        until the rank begins an image with it, so don't call this in between.
+        """
         used = [link.block for (owner, _), link in self._links.items() if owner == rank]
         blocks = self._blocks.get(rank, {})
         dropped = {number: block.nbytes for number, block in blocks.items() if block not in used}

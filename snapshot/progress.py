@@ -2,7 +2,8 @@
 
 Allocating slots or rebuilding a snapshot can take minutes, so such requests have no fixed timeout.
 The manager sends a ``Working`` message every second in which its work advances, and the rank or
-node that asked gives up only after a long silence.
+node that asked gives up only after a long silence. :func:`heartbeats` reports whether or not
+anything advances, and is for work that can't get stuck or has its own deadline.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from contextlib import contextmanager, suppress
 from ftrain.comms.errors import PeerLostError
 
 REPORT_S = 1.0  # between two reports
-SILENCE_S_MAX = 120.0  # how long a request may go without an answer or a report of progress
+SILENCE_S_MAX = 120.0  # how long a rank waits without an answer or a report of progress
 
 
 class Progress:

@@ -141,7 +141,8 @@ class Source:
         """Ask which parts of a round the other node holds without damage.
 
         That node hashes only ``within``, or everything if that is None. It lists nothing unless
-        node ``lost`` is in its parity group.
+        node ``lost`` is in its parity group. A refusal raises nothing: it is in the answer's
+        ``reason``.
         """
         return self._ask(SoundRequest(round_, lost, within), SoundAnswer)
 

@@ -10,6 +10,8 @@ One event loop does everything but storing and the search for a ring order, whic
 Because of that order, a coordinator may die at any point.  Its successor loads a state that is at
 least as new as anything a peer has been told, so no view number is used twice.  A coordinator also
 stays silent while its lease may have expired, since another one may have been elected by then.
+Only refusals wait for neither the store nor the lease: they turn a peer away before the machine has
+heard of it, and change no view.
 """
 
 from __future__ import annotations
@@ -113,6 +115,7 @@ class FleetServer:
         encrypt: bool = True,
         sites: SiteChecks | None = None,
     ) -> None:
+        # `assured_s` and `dark_s` are released argument names.  The attributes say what they hold.
         self._sites = sites
         self._encrypt = encrypt
         self._host_timeout_s = dark_s

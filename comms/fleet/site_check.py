@@ -155,6 +155,7 @@ class SiteChecks:
         failures = 0
         while True:
             began_s = time.monotonic()
+            # The directions are the checked site's: outbound is from it to this host.
             outbound, inbound = await asyncio.gather(  # a probe of 0 bytes only connects
                 checked.measure(stand_in, 0, 0.0), self._measure(place, 0, 0.0)
             )
@@ -201,7 +202,7 @@ class SiteChecks:
 
         return SiteReport(
             _with_rate(report.outbound, outbound),
-            # If that last probe carried no data, the inbound direction has a problem.
+            # If the state-transfer probe carried no data, that is reported as the inbound failure.
             _with_rate(report.inbound, inbound if fetch.nbytes else fetch),
             report.same_host,
             # A proxy on one side answers TCP itself, and then hides the distance from that side.
@@ -227,7 +228,7 @@ class _CheckedSite:
     def __init__(self, channel: Channel) -> None:
         self.silence_ended_s = 0.0  # when the site last spoke after more than `_SILENCE_S`
         self._channel = channel
-        # Probes for the ring order have positive numbers, so a late answer is not taken for one.
+        # Probes for the ring order count up from 0, so a late answer is not taken for one.
         self._probe_numbers = count(-1, -1)
         self._last_answer: LinkMeasured | None = None
         self._received = asyncio.Event()  # set for each message, and when the channel ends

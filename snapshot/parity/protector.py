@@ -13,7 +13,8 @@ decisions. On one node, a round takes these steps:
 5. ``_perform``: once all nodes have voted, drop the older parity and unpin its snapshot.
 
 If a step fails, this node refuses the round. The leader then abandons it and opens another one, and
-the older parity stays meanwhile, unless memory is short. In *lean mode* a rank has only two slots.
+the older parity stays meanwhile, unless its slot is needed in *lean mode*, where a rank has only
+two slots (``_free_slots_if_stuck``).
 
 In identifiers, a ``version`` is a snapshot's ID, and an ``epoch`` counts the generations of ranks.
 """

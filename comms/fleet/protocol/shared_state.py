@@ -9,9 +9,9 @@ same :class:`Plan` from them with :func:`agree`:
    and a tie goes to the lowest member.  So a member that lags behind has no vote, and two members
    outvote one with a flipped bit.
 2. **Each peer fetches the blocks that differ.**  A *donor* is any peer that has the block and may
-   send, even one that lags behind, since that overwrites only the blocks that it lacks.  Each
-   block, largest first, goes to the donor with the fewest bytes to send so far.  So the loads of
-   donors that have everything differ by at most a block.
+   send, even one that lags behind.  Such a donor overwrites only blocks that it lacks, never those
+   that it serves.  Each block, largest first, goes to the donor with the fewest bytes to send so
+   far.  So the loads of donors that have everything differ by at most a block.
 
 Electing shared state by its hashes comes from PCCL (Keiblinger et al., arXiv:2505.14065), which
 compares and sends whole tensors, from one donor.

@@ -328,6 +328,7 @@ class StripedOut:
                 return
             heapq.heappop(self._queue)
 
+        # `head.value` is the chunk's checksum, or 0 if the caller has not computed it.
         if chunk is not None and chunk.nbytes and not head.value:
             head = head._replace(value=xxhash.xxh3_64_intdigest(chunk))
         frame, start = placement
@@ -421,7 +422,7 @@ class StripedIn(BorrowedIn):
         self._window_full = False  # whether a connection waits for room in the window
         self._error: FtrainError | None = None  # why the thread has stopped
 
-        # The ring's side writes these.
+        # The ring's side writes these. LEAVE is only a placeholder until the first `next`.
         self._current = Head(FrameKind.LEAVE), 0  # the frame from `next`, and its stream offset
         self._released_end = 0  # the stream offset up to which the window may be reused
         self._closed = False
@@ -561,7 +562,7 @@ class StripedIn(BorrowedIn):
                     if not self._place_piece(connection):
                         return True
 
-            # Read the payload. The low-water mark must never exceed what is still to come.
+            # Read the payload. A low-water mark above the remaining bytes would block the poll.
             while connection.remaining_bytes:
                 buffer = self._discard_buffer if connection.target is None else connection.target
                 count = connection.sock.recv_into(buffer[: connection.remaining_bytes])

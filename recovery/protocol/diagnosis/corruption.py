@@ -33,8 +33,8 @@ class CorruptionRules:
         self._reported: set[int] = set()  # the sets that have differed, and not agreed since
         self._comparisons: Counter[int] = Counter()  # by replica set: how often it was equal
         self._has_differed = False
-        # The step up to which all sets were equal, and the fewest comparisons that a set has had.
-        # It stops advancing once any replicas differ.
+        # The step up to which all sets seen so far were equal, and the fewest comparisons that one
+        # of them has had.  It stops advancing once any replicas differ.
         self.agreement: tuple[int, int] | None = None
 
     def digest(self, one: ReplicaDigest) -> Diagnosis | None:

@@ -3,7 +3,7 @@
 ``hooks.py`` tells the recorder of each call and each wait, and the heartbeat thread polls it.
 Completion comes from the backend, not from the host thread: gloo is asked through each ``Work``,
 and a GPU is followed through events (``gpu_operations.py``), whatever its backend.  Operations of
-other backends are counted, but never pending, so they are no evidence of a hang.
+other backends are counted, and are pending only until their call returns.
 
 A *transfer* is a send or a receive.  A *stream* in this file is not a CUDA stream, but a series of
 operations that all of its ranks number alike: the collectives of a process group, or the transfers
@@ -264,7 +264,10 @@ class CollectiveRecorder:
             return taken
 
     def end_step(self) -> None:
-        """Release the operations that the step has not waited for, and with them their tensors."""
+        """Release the operations that the step has not waited for, and with them their tensors.
+
+        A CPU collective that still runs stays open.  A transfer counts as complete.
+        """
         self._by_work.clear()
         if not self._open and not self._unwaited:
             return
@@ -332,7 +335,7 @@ class CollectiveRecorder:
             self._count_bytes(stream, operation.nbytes, now_ns)
 
     def _count_bytes(self, stream: _Stream, nbytes: int, now_ns: int) -> None:
-        """Measure the stream's throughput, from which the rules allow time for large transfers."""
+        """Measure the stream's throughput, so that the rules allow time for large operations."""
         stream.completed_bytes += nbytes
         span_ns = now_ns - stream.since_ns
         if span_ns >= THROUGHPUT_NS:

@@ -11,7 +11,7 @@ recorder holds the GIL, so it proceeds in stages:
    training thread's stack and the GPU's marks tell whether the rank is waiting for it.
 
 Any progress withdraws the evidence.  While there is none, ``Word.COLLECTIVES_UNREAD`` is set, and
-the agent draws no conclusion from the rank's tables.
+the agent ignores the rank's tables, unless the rank is dead or frozen.
 """
 
 from __future__ import annotations
@@ -254,8 +254,10 @@ class StallEvidence:
                 awaited = where is Where.BACKWARD or (where is Where.COLLECTIVE and group is newest)
                 pending = _pending(group, awaited)
             elif group.open and group is not reached:
+                # The GPU has not reached this group's collectives, so none is pending.
                 ahead = group.enqueued - group.open[0].sequence + 1
             elif group.open and gpu_waits:
+                # The GPU is presumed to be in this collective, and the rank waits for it.
                 pending = _pending(group, awaited=True)
             elif group.open and is_current and self._progress.stream is None:
                 pending = _pending(group, awaited=False)  # no mark tells whether the GPU is stalled
@@ -276,6 +278,7 @@ class StallEvidence:
         """
         on_gpu = [group for group in waiting if group.on_gpu]
         oldest = min(on_gpu, key=lambda group: group.open[0].enqueued_ns, default=None)
+        # If entries were overwritten, the GPU may be in an older collective that is not listed.
         if oldest is None or self._lost_gpu_entries:
             return oldest
         return None if self._progress.is_before(oldest.open[0].enqueued_ns) else oldest

@@ -32,6 +32,7 @@ def replica_group() -> int:
 def group_of(environment: RankEnvironment) -> int:
     """Return the number of a rank's replica group; 0 without a launcher or without groups."""
     context = environment.context
+    # fleet.group is -1 if it is not set.
     return max(0, context.config.fleet.group) if context is not None else 0
 
 

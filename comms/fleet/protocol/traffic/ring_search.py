@@ -33,7 +33,10 @@ _SWEEPS_MAX = 20  # passes over the ring in step 3
 
 
 class Nearest:
-    """For each member the others, fastest link first: ``out`` to send, ``back`` to receive."""
+    """Lists the other members for each member, by the rate of their link, fastest first.
+
+    ``out[a]`` ranks the links from member a, and ``back[a]`` the links to it.
+    """
 
     __slots__ = ("back", "out")
 
@@ -155,7 +158,7 @@ def _raise_slowest(ring: _Ring, links: RingLinks, nearest: Nearest, bound: float
     high = len(floors)  # the floor at this index could not be reached
     index = high - 1  # try the bound itself first, because it can often be reached
     while low < high:
-        order = ring.order
+        order = ring.order  # kept for undoing; an exchange builds a new list
         if _reach(ring, links, nearest, floors[index]):
             slowest = links.slowest(ring.order)
             low = index + 1
