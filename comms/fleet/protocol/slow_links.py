@@ -4,7 +4,8 @@ All links of a ring carry the same bytes in the same wall time, so their through
 link's *rate* here is its bytes per second of *busy* time, in which the sender's kernel had
 unacknowledged data and the receiver's window was open.  A peer that is late adds no busy time,
 because no data is sent before all have begun.  Nor does a peer that reads slowly, because its
-window shrinks or closes.
+window shrinks or closes.  But a receiver that is starved of CPU may acknowledge late with an open
+window, which the sender's counters can't tell from a slow link.
 
 A slow link is only reported to the user.  ``topology.py`` reorders the ring, from its own probes.
 """
