@@ -271,7 +271,13 @@ def main() -> None:
         training, place.world_size, place.rank, seed=args.seed, drop_last=True
     )
     loader = DataLoader(
-        training, args.batch_size, sampler=sampler, num_workers=args.workers, drop_last=True
+        training,
+        args.batch_size,
+        sampler=sampler,
+        num_workers=args.workers,
+        # Only a forked worker gets the corpus: torch can't send a tensor that maps a file.
+        multiprocessing_context="fork" if args.workers else None,
+        drop_last=True,
     )
 
     llama = Llama(PRESETS[args.preset]).to(place.device)
