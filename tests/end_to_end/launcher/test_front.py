@@ -139,7 +139,8 @@ def test_an_interrupt_after_the_end_says_nothing_more(tmp_path: Path) -> None:
     """An agent that is stopped takes the front a while to end."""
     fails = WAITING + "if os.environ['RANK'] == '1': raise ValueError('told to')"
     options = ("--local-nodes", "2", "--max-restarts", "0", "snapshot=off", "checkpoint=off")
-    options += ("detection.node_lease_s=3",)
+    # Not the lease: when that ends, the front kills the agent, and has nothing left to wait for.
+    options += ("detection.stop_timeout_s=3",)
     with launched(tmp_path, fails, *options) as launch:
         wait_for(lambda: len(began(launch)) == 2)
         other = wait_for(lambda: read_node_file(node_file_path(launch.run_dir, 0)))
