@@ -182,5 +182,5 @@ print("not reached")
 """
     with launched(tmp_path, source) as job:
         assert job.wait() == 2
-        assert re.search(r"no terminal .* PYTHONBREAKPOINT=0 \(\S*train.py, line 5\)", job.shown)
+        assert re.search(r"no terminal .* PYTHONBREAKPOINT=0 \(\S*train.py, line 4\)", job.shown)
     assert len(list(tmp_path.glob("run/logs/*/attempt_*"))) == 2
