@@ -374,7 +374,7 @@ class FailedStarts:
         if hard.failures_in_row == before.failures_in_row and hard.script.failed:
             # An older checkpoint is next.
             return text
-        return f"{text}; trying again (restart {number} of {limit})"
+        return f"{text.rstrip('.')}; trying again (restart {number} of {limit})"
 
     def newest_cause(self, hard: MembershipHard) -> str:
         """Why the ranks ended last: the open incident's cause, or that of a failed start in it."""

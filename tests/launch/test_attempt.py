@@ -25,3 +25,11 @@ def test_the_reason_is_the_newest_failure():
     assert starts.newest_cause(replace(failed, incident=None)) == ""
     later = replace(failed, incident=OpenIncident(3, 9, "x" * 10_000))
     assert starts.newest_cause(later) == "x" * 500
+
+
+def test_an_errors_full_stop_is_left_out_before_the_next_try():
+    starts = FailedStarts(max_restarts=3)
+    starts.begin(MembershipHard(epoch=1), Phase.STARTING)
+    failed = MembershipHard(epoch=1, counted_epoch=1, failures_in_row=1, last_cause="Use clone().")
+    line = starts.end(failed, Phase.GATHERING)
+    assert line == "the start failed: Use clone(); trying again (restart 1 of 3)"

@@ -310,6 +310,11 @@ def describe_failures(hard: MembershipHard) -> str:
     return said + f", {same} of them identical" * (same > 1) + hard.script.advice()
 
 
+def give_up_reason(cause: str, hard: MembershipHard) -> str:
+    """Say why the job ends: the last failure's ``cause``, and how many failures there were."""
+    return f"{cause.rstrip('.')}: {describe_failures(hard)}"
+
+
 def judge_own_checkpoint(hard: MembershipHard, trouble: Trouble) -> tuple[MembershipHard, bool]:
     """Note a start that may have failed on the script's checkpoint; and whether it is excused.
 

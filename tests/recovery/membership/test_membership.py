@@ -129,6 +129,12 @@ def test_failures_in_a_row_end_the_job_in_words() -> None:
     assert job.order is Order.FINISH
 
 
+def test_an_errors_full_stop_is_left_out_before_the_count_of_failures() -> None:
+    job, epoch = running(max_restarts=0)
+    job.fail(epoch, cause="ValueError: Use clone().")
+    assert "raised ValueError: Use clone(): 1 failure, and" in job.machine.hard.end_reason
+
+
 def test_a_committed_version_breaks_the_row() -> None:
     """Also where the job is thrown back behind the step that it failed at before."""
     job, epoch = running(max_restarts=1)

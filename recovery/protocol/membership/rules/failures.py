@@ -80,7 +80,7 @@ class Failures:
         if mistakes := trouble.mistakes():
             return GiveUp(mistakes.exit_code, mistakes.describe(nodes.places), Event.BROKEN)
         if self._too_many and not self._may_be_excused(trouble):
-            return GiveUp(EXIT_FAILED, f"{cause}: {records.describe_failures(hard)}", Event.BROKEN)
+            return GiveUp(EXIT_FAILED, records.give_up_reason(cause, hard), Event.BROKEN)
         return None
 
     def count_obstacle(self, obstacle: str) -> Enter | GiveUp:
@@ -217,7 +217,7 @@ class Failures:
             return None
         if self._too_many:
             cause = cause or hard.last_cause
-            return GiveUp(EXIT_FAILED, f"{cause}: {records.describe_failures(hard)}")
+            return GiveUp(EXIT_FAILED, records.give_up_reason(cause, hard))
         # If only one node can't start the script, its environment may be broken, which a spare
         # would fix.
         hopeless = records.hopeless_start(hard)

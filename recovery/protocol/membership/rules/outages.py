@@ -92,7 +92,7 @@ class Outages:
         self._journal.update(outage=outage)
         if not is_over:
             return None
-        reason = f"{cause}: {records.describe_failures(hard)}"
+        reason = records.give_up_reason(cause, hard)
         if has_waited:
             seconds = self._policy.timeout_ticks * self._tick_s
             reason += f", and the error has not passed within {_KEY}={seconds:g}"
