@@ -58,7 +58,7 @@ class ProtectionCosts(JobFeature):
         # Each generation's report with the largest loss, until that is logged.
         self._costliest: dict[int, NodeReport] = {}
         self._logged_s = 0.0
-        self._memory = MemoryLine(summary.memory)
+        self._memory = MemoryLine(summary.memory, in_fleet=bool(config.fleet.coordinator))
         # When the cost rose above the budget, and the time that had been lost by then.
         self._costly_since: tuple[float, float] | None = None
         self._warned_of_cost = any(
@@ -149,8 +149,9 @@ class MemoryLine:
     ``nodes`` is kept up to date by the caller; what it holds at first counts as announced.
     """
 
-    def __init__(self, nodes: dict[int, MemoryData]) -> None:
+    def __init__(self, nodes: dict[int, MemoryData], *, in_fleet: bool = False) -> None:
         self._nodes = nodes
+        self._in_fleet = in_fleet
         self._told_bytes = max((node.bytes for node in nodes.values() if node.plan), default=0)
         self._seen: dict[int, MemoryData] = {}
         self._changed_s = 0.0
@@ -179,7 +180,11 @@ class MemoryLine:
         size = f"{in_words(most.bytes)} of memory"
         if len(reports) > 1:
             size = f"up to {size} on each of {len(reports)} nodes"
-        return f"snapshots take {size}: {most.plan}"
+        line = f"snapshots take {size}: {most.plan}"
+        if self._in_fleet:
+            # A node's plan covers only its own replica group.
+            line += ". If other replica groups have trained further, this one takes their state"
+        return line
 
 
 def _measured_schedule(reports: Sequence[NodeReport], mtbf: Mtbf) -> ScheduleData | None:

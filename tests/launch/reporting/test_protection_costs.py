@@ -18,7 +18,7 @@ from ftrain.comms.protocol.messages import (
     RoundId,
     VersionId,
 )
-from ftrain.configs.schema import CheckpointConfig, FtrainConfig, SnapshotConfig
+from ftrain.configs.schema import CheckpointConfig, FleetConfig, FtrainConfig, SnapshotConfig
 from ftrain.launch.agent.copy_times import CopyTimes
 from ftrain.launch.common.run_files import events
 from ftrain.launch.coordinator.features.protection_costs import ProtectionCosts
@@ -107,7 +107,8 @@ def test_a_fixed_schedule_gets_one_event_if_it_exceeds_the_budget():
 class Job:
     """A launch that began at time 100 and trained from 102, with coordinators that come and go."""
 
-    def __init__(self):
+    def __init__(self, **sections):
+        self.config = FtrainConfig(**sections)
         self.events = [
             events.LaunchEvent(launch="a", wall_s=100),
             events.RunningEvent(wall_s=102, first_step=0),
@@ -118,7 +119,7 @@ class Job:
     def new_coordinator(self):
         self.summary = RunSummary.of(self.events).latest
         show = self.shown.append
-        self.costs = ProtectionCosts(FtrainConfig(), self.summary, self.log, lambda n: show(n.text))
+        self.costs = ProtectionCosts(self.config, self.summary, self.log, lambda n: show(n.text))
 
     def log(self, event):
         fields = events.event_fields(event) | {"wall_s": self.now_s}
@@ -259,6 +260,16 @@ def test_memory_is_announced_once_all_nodes_have_a_plan_and_after_a_large_change
     assert len(job.shown) == 1  # that memory is being given back
     job.costs.finish(reports[:1])
     assert job.shown[1:] == ["snapshots take 1.95 GiB of memory: 4 slots per rank"]
+
+
+def test_a_replica_group_says_that_it_can_take_the_other_groups_state():
+    job = Job(fleet=FleetConfig(coordinator="127.0.0.1:1", group=0))
+    job.memory(200)
+    job.train(103, ProtectionCost())
+    assert job.shown == [
+        "snapshots take 200 MiB of memory: 4 slots per rank. "
+        "If other replica groups have trained further, this one takes their state"
+    ]
 
 
 RANK = RankStatus(0, 7, "step", 0.0, 127, 0, None, 0.5, 120, committed_step=120)
