@@ -88,3 +88,20 @@ def test_a_rank_waits_for_gloos_threads_at_exit(tmp_path, monkeypatch, start):
     if start == "cold":
         monkeypatch.delenv("WARM_START_PATH", raising=False)
     assert subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path) == b"idle\n"
+
+
+def test_the_least_recently_used_images_are_removed_until_the_rest_fit(tmp_path):
+    for used_s, name in enumerate(["oldest", "old", "sparse", "newest"]):
+        with open(tmp_path / name, "wb") as image:
+            image.write(os.urandom(1 << 20))
+            if name == "sparse":
+                image.truncate(1 << 30)
+            os.fsync(image.fileno())
+        (tmp_path / f"{name}.lock").touch()
+        os.utime(tmp_path / f"{name}.lock", (used_s, used_s))
+    (tmp_path / "unbuilt.lock").touch()
+
+    program = f"import warm_interpreter as w; w.remove_least_recently_used('.', {5 << 19})"
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+
+    assert {path.name for path in tmp_path.iterdir() if not path.suffix} == {"sparse", "newest"}

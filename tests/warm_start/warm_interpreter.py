@@ -22,7 +22,7 @@ _READ_LATER = (
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
 _NO_CUDA_DRIVER = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # as in ftrain's preloader
 _STORE = "--store"
-_UNUSED_S = 3600  # after which an image is removed
+_KEPT_BYTES = 6 << 30  # of one environment's images; keeping all of them can fill a disk
 _PACKAGES = os.path.join(sys.prefix, "lib/python{}.{}/site-packages".format(*sys.version_info))
 _libraries = set()  # the stored modules that are neither Python's nor ftrain's
 _command_pid = 0
@@ -47,7 +47,6 @@ def become(options, layers, command):
 
 def _load(path, command):
     own = command, sys.executable, sys.orig_argv, sys.path, dict(os.environ)
-    open(f"{path}.lock", "w").close()  # records the use
     process_image.load(path, repr(own))
 
 
@@ -62,6 +61,7 @@ def _image(options, variables, layers):
     key = (options, variables, layers, checkout, os.sched_getaffinity(0), kernel, _sources())
     path = os.path.join(folder, f"{zlib.crc32(repr(key).encode()):08x}")
     if process_image.is_current(path):
+        open(f"{path}.lock", "w").close()  # records the use, also as another image's base
         return path
     base = _image(options, variables, layers[:-1]) if layers[:-1] else ""
     os.makedirs(folder, exist_ok=True)
@@ -91,17 +91,12 @@ def _sources():
 def _build(path, base, options, variables, modules):
     import shutil
     import subprocess
-    import time
-    from contextlib import suppress
 
     folder = os.path.dirname(path)
     for other in os.scandir(os.path.dirname(folder)):
         if other.path != folder:  # made before a package was installed
             shutil.rmtree(other.path, ignore_errors=True)
-    for lock in os.scandir(folder):  # each load updates the time of its image's lock
-        with suppress(FileNotFoundError):
-            if lock.name.endswith(".lock") and lock.stat().st_mtime < time.time() - _UNUSED_S:
-                os.unlink(lock.path.removesuffix(".lock"))
+    remove_least_recently_used(folder, _KEPT_BYTES)
     inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH")}
     program = f"__import__('warm_interpreter').main({path!r}, {base!r}, {modules!r})"
     built = subprocess.run(
@@ -114,6 +109,21 @@ def _build(path, base, options, variables, modules):
     if built.returncode > 0 and "ftrain" not in modules:  # ftrain's source may be corrected
         with open(f"{path}.failed", "wb") as file:
             file.write(built.stderr)
+
+
+def remove_least_recently_used(folder, kept_bytes):
+    """Remove images until the rest fit. A process that has loaded a removed one keeps running."""
+    from contextlib import suppress
+
+    locks = [entry for entry in os.scandir(folder) if entry.name.endswith(".lock")]
+    locks.sort(key=lambda lock: lock.stat().st_mtime_ns, reverse=True)
+    total_bytes = 0
+    for lock in locks:
+        image = lock.path.removesuffix(".lock")
+        with suppress(FileNotFoundError):  # not built yet, or already removed
+            total_bytes += os.stat(image).st_blocks * 512  # images have large holes
+            if total_bytes > kept_bytes:
+                os.unlink(image)
 
 
 def main(path, base, modules):
