@@ -90,6 +90,12 @@ def test_a_rank_waits_for_gloos_threads_at_exit(tmp_path, monkeypatch, start):
     assert subprocess.check_output([sys.executable, "script.py"], cwd=tmp_path) == b"idle\n"
 
 
+def evaluate(expression):
+    """Evaluate it in another process, because pytest's own does not import these modules."""
+    program = f"import json, process_image, warm_interpreter; print(json.dumps({expression}))"
+    return json.loads(subprocess.check_output([sys.executable, "-c", program]))
+
+
 def test_the_least_recently_used_images_are_removed_until_the_rest_fit(tmp_path):
     for used_s, name in enumerate(["oldest", "old", "sparse", "newest"]):
         with open(tmp_path / name, "wb") as image:
@@ -101,7 +107,21 @@ def test_the_least_recently_used_images_are_removed_until_the_rest_fit(tmp_path)
         os.utime(tmp_path / f"{name}.lock", (used_s, used_s))
     (tmp_path / "unbuilt.lock").touch()
 
-    program = f"import warm_interpreter as w; w.remove_least_recently_used('.', {5 << 19})"
-    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+    evaluate(f"warm_interpreter.remove_least_recently_used({str(tmp_path)!r}, {5 << 19})")
 
     assert {path.name for path in tmp_path.iterdir() if not path.suffix} == {"sparse", "newest"}
+
+
+def test_a_base_image_that_cannot_be_loaded_is_not_remembered_as_a_failure(tmp_path):
+    path = tmp_path / "images" / "image"
+    path.parent.mkdir()
+    evaluate(f"warm_interpreter._build({str(path)!r}, 'removed', [], {{}}, 'json')")
+    assert list(path.parent.iterdir()) == []
+
+
+@pytest.mark.parametrize(("gap", "room"), [(1 << 30, 8 << 20), (1 << 20, 1 << 20)])
+def test_the_room_below_the_stack_ends_at_the_previous_region(gap, room):
+    stack = 1 << 40
+    previous = stack - gap - 4096, 4096
+    start, size, *_ = evaluate(f"process_image.room_below_stack({stack}, {previous})")
+    assert (start, size) == (stack - room, room)

@@ -116,13 +116,20 @@ def _write(path, pid, switch, sources):
             if written:
                 _copy(memory, start, size, image)
             if name == "[stack]":
-                table.append((start - _STACK_BYTES, _STACK_BYTES, _READ_WRITE, "", 0, -1))
+                table.append(room_below_stack(start, table[-2]))
         files = {*sources, *(entry[3] for entry in table if entry[3].startswith("/"))}
         times = {name: os.stat(name).st_mtime_ns for name in files}
         context = ctypes.addressof(_long.in_dll(switch, "context"))
         at = image.seek(_HOLE_BYTES, os.SEEK_CUR)
         image.write(marshal.dumps((table, times, switch._name, context)) + at.to_bytes(8))
     os.replace(draft, path)
+
+
+def room_below_stack(stack_start, previous):
+    """The region into which the stack grows. By chance, a base image's stack can be in the way."""
+    previous_start, previous_size, *_ = previous
+    start = max(stack_start - _STACK_BYTES, previous_start + previous_size)
+    return start, stack_start - start, _READ_WRITE, "", 0, -1
 
 
 def _copy(memory, start, size, image):

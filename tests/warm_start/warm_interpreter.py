@@ -135,7 +135,10 @@ def main(path, base, modules):
     process_image.die_with_parent()  # which a test may kill
     command, set_by_imports = [_STORE, path, modules], {}
     if base:
-        _load(base, command)
+        try:
+            _load(base, command)
+        except OSError:  # its addresses are taken here, or it was removed: the next build may work
+            return
     switch = process_image.prepare(os.path.join(os.path.dirname(path), f"{_sources():08x}.so"))
     atexit.register(_skip_teardown, switch)  # before any library's, so it runs last
     while command[0] == _STORE:
