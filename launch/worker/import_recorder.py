@@ -61,16 +61,16 @@ class ImportRecorder:
         imports.BEFORE_ACTIONS.remove(self._add_digest)
         self._patches.close()
 
-    def _load(self, name: str, *arguments: object) -> object:
+    def _load(self, name: str, *args: object, **kwargs: object) -> object:
         if threading.get_ident() != self._thread:
-            return self._original(name, *arguments)
+            return self._original(name, *args, **kwargs)
         loaded = self._before(name)
         self._importing.append(name)
         try:
-            module = self._original(name, *arguments)
+            module = self._original(name, *args, **kwargs)
         finally:
             self._importing.pop()
-        if loaded is not None:
+        if loaded is not None and module is not None:  # None: a lazy import found no submodule
             loaded()
         return module
 
