@@ -26,7 +26,3 @@ Shared by all packages:
 - ``files/``: atomic writes, background file I/O and other file utilities.
 - ``host/``: this host's memory, processes and system calls.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

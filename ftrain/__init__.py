@@ -9,10 +9,8 @@ and ``testing``, as docs/reference/api.md describes it.  All other modules are i
 from __future__ import annotations
 
 import importlib
-import sys
 from typing import TYPE_CHECKING, Any
 
-from ftrain._compat import MovedModules
 from ftrain.comms.errors import (
     AuthenticationError,
     ConfigError,
@@ -75,9 +73,6 @@ __all__ = [
 ]
 __version__ = "0.7.0"
 
-sys.meta_path.append(MovedModules())
-
-
 # The exports that are imported at their first use, and their modules in ftrain.runtime.
 _LAZY = {
     "Session": "session",
@@ -85,7 +80,7 @@ _LAZY = {
     "attach": "integrations.attach",
     "attempt": "base.attempts",
     "cached": "extensions.fast_restart.cache.cached",
-    "keep": "state.kept",
+    "keep": "state.user.kept",
     "Pipeline": "extensions.pipeline.module",
     "replica_group": "extensions.replicas.identity",
 }

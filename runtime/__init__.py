@@ -26,7 +26,3 @@ Layers, from the top down:
 - ``base/``: patches, process groups, and the link to the launcher.
 - ``script/``: reads the user's script: its frames, bytecode, source and live objects.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -15,7 +15,6 @@ from typing import Any
 
 import torch
 
-from ftrain._compat import moved_names
 from ftrain.comms.errors import RestoreError, RunDirectoryError, UsageError
 from ftrain.comms.files import strict_path
 from ftrain.runtime.base.patching.catalog import DEEPSPEED_PEERS, DEEPSPEED_SAVES, check
@@ -181,7 +180,3 @@ def _files(save_dir: Path, tag: str) -> list[Path]:
     if manifest is None:
         raise RestoreError(f"{folder} is not complete; {tags.advice(folder)}")
     return [folder / name for name in manifest.files]
-
-
-__path__: list[str] = []  # it was released as a package, whose modules can still be imported
-__getattr__ = moved_names(__name__)

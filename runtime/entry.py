@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from ftrain._compat import moved_names
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.errors import NumericsError, SkipError
 from ftrain.comms.files.handoff import run_handoff
@@ -159,6 +158,3 @@ def unsaved() -> str:
     from ftrain.runtime.step import generation
 
     return generation.unsaved()
-
-
-__getattr__ = moved_names(__name__)

@@ -14,7 +14,6 @@ import torch
 import torch.distributed as dist
 
 import ftrain.runtime.extensions.standard  # noqa: F401
-from ftrain._compat import moved_names
 from ftrain.checkpoint.capture.engine import CaptureStatistics
 from ftrain.checkpoint.device import use_devices_of
 from ftrain.comms.environment import RankEnvironment, rank_environment
@@ -811,6 +810,3 @@ def linger(error: BaseException | None, wait_s: float = 5.0) -> None:
 
 before_rerun.append(forget_session)
 mark_loaded()
-
-
-__getattr__ = moved_names(__name__)

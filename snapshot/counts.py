@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from ftrain._compat import moved_names
 from ftrain.comms.protocol.messages import Sealed, VersionId
 from ftrain.snapshot.protocol.messages import BoundaryCounts
 
@@ -56,6 +55,3 @@ class CountsReporter:
                 part = ranks[start : start + _RANKS_MAX]
                 self._post(BoundaryCounts(version, part, tuple(counts[rank] for rank in part)))
         self._counts.clear()
-
-
-__getattr__ = moved_names(__name__)

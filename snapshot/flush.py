@@ -31,7 +31,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.destination import open_store, write_limit
 from ftrain.checkpoint.file_io.rate_limit import Pace
 from ftrain.checkpoint.formats.image import ImageReader
@@ -426,6 +425,3 @@ class Flusher:
 
     def _refuse(self, flush: Flush, reason: str) -> None:
         self._answer(FlushRefused(flush.version, flush.fence, reason))
-
-
-__getattr__ = moved_names(__name__)

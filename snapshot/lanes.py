@@ -17,7 +17,6 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from queue import SimpleQueue
 from typing import TypeVar
 
-from ftrain._compat import moved_names
 from ftrain.comms.host.process import run_in_background, usable_cores
 
 LANES_MAX = 64
@@ -179,6 +178,3 @@ class Lanes:
 
 CALLING_THREAD = Lanes("", lambda: 1)
 """A pool that runs every task in the calling thread."""
-
-
-__getattr__ = moved_names(__name__)

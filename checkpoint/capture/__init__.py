@@ -78,7 +78,3 @@ Frozen tensors:
 - ``change_detector.py``: finds out whether tensors have changed, without a copy of them.
 - ``write_tracker.py``: asks the kernel which pages have been written.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote, urlsplit, urlunsplit
 
-from ftrain._compat import moved_names
-from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.checkpoint.remote.trouble import explained
 from ftrain.comms.errors import ConfigError
 
@@ -20,15 +17,6 @@ _EXAMPLES = (
     " file:///path"
 )
 _USER_OF_URI = re.compile(r"(?<=://).*@", re.DOTALL)
-
-
-@dataclass(frozen=True, slots=True)
-class Filesystem:
-    """An opened file system, and where in it the URI points."""
-
-    fs: Any  # pyarrow.fs.FileSystem
-    root: str  # path of the URI in it, without a slash at the end
-    is_bucket: bool  # an object appears complete or not at all; there are no folders
 
 
 def place_name(uri: str) -> str:
@@ -65,10 +53,8 @@ def place_name(uri: str) -> str:
     return urlunsplit((parts.scheme, host, unquote(parts.path).rstrip("/"), "", ""))
 
 
-def open_filesystem(uri: str, limits: Limits, region: str = "") -> Filesystem:
-    """pyarrow's file system for a ``file://`` or ``hdfs://`` URI.
-
-    Only released programs pass a bucket's URI, and only that uses ``limits`` and ``region``.
+def open_filesystem(uri: str) -> tuple[Any, str]:
+    """pyarrow's file system for a ``file://`` or ``hdfs://`` URI, and the URI's path in it.
 
     Raises:
         ConfigError: the URI or one of its options is wrong.
@@ -77,18 +63,10 @@ def open_filesystem(uri: str, limits: Limits, region: str = "") -> Filesystem:
     from pyarrow import ArrowInvalid, fs
 
     name = place_name(uri)
-    scheme = urlsplit(uri).scheme
     with explained(name):
-        if scheme == "s3":
-            from ftrain._compat.arrow_s3 import open_s3
-
-            return open_s3(uri, limits, region)
         try:
             filesystem, root = fs.FileSystem.from_uri(uri)
         except ArrowInvalid as error:
             why = str(error).replace(uri, name)
             raise ConfigError(f"{name} is no URI that can be used: {why}") from None
-        return Filesystem(filesystem, root.rstrip("/"), scheme in CLOUDS)
-
-
-__getattr__ = moved_names(__name__)
+        return filesystem, root.rstrip("/")

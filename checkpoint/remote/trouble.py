@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.comms.errors import (
     FtrainError,
@@ -177,6 +176,3 @@ class Retrying:
                 )
             self._never.wait(pause_s)
         raise AssertionError("the last attempt returns or raises")
-
-
-__getattr__ = moved_names(__name__)

@@ -27,7 +27,3 @@ Who may write:
 - ``claim.py``: keeps a job out of a directory that was deleted or taken over.
 - ``ownership.py``: watches a job's claims, and decides what the loss of one means.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

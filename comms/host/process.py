@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import ftrain
-from ftrain._compat import moved_names
 from ftrain.comms.errors import LocalProtocolError
 from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers, read_bytes, read_text
 
@@ -301,6 +300,3 @@ def _prctl(option: int, argument: int) -> None:
     if libc.prctl(option, ctypes.c_ulong(argument), 0, 0, 0) != 0:
         number = ctypes.get_errno()
         raise OSError(number, f"prctl({option}): {os.strerror(number)}")
-
-
-__getattr__ = moved_names(__name__)

@@ -24,7 +24,3 @@ Connections, whose sockets are in ``comms/transport/``:
 - ``key_exchange.py``: a key exchange for secrets that are short enough to be guessed.
 - ``frames.py``: the frames of an authenticated stream.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

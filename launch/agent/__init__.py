@@ -62,7 +62,3 @@ Snapshots and checkpoints:
 - ``node_records.py``: exchanges the run's records with the coordinator.
 - ``uploader.py``: uploads this node's part of a checkpoint, in a child process.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -12,7 +12,3 @@ A folder imports only folders that are listed after it.
 - ``cluster/``: the host's devices, its Slurm allocation and its cloud's preemption notices.
 - ``output/``: what the user reads on the terminal and in notifications.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -44,7 +44,3 @@ A fleet:
 
 - ``fleet_coordinator.py``: the process around ``comms/fleet/server.py``.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
 
-from ftrain._compat import moved_names
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import NodeReport, Notice
 from ftrain.launch.common.output.host_names import host_name, spans_hosts, with_hosts
@@ -61,6 +60,3 @@ class HostNames:
         """The incident's ``cause`` with the hosts on which it happened."""
         hosts, self._replaced = self._shown and self._shown | self._replaced, {}
         return with_hosts(cause, hosts, quoted=self._quoted)
-
-
-__getattr__ = moved_names(__name__)

@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.protocol.retention import VersionKey
 from ftrain.checkpoint.protocol.upload_risk import Machines
 from ftrain.comms.protocol.messages import RestartCheck, Skip, StageRebuild, VersionId
@@ -150,5 +149,3 @@ MACHINES = StateFile("machines.json", Machines)
 WAITING_RECORD = StateFile("incident.json", WaitingRecord)
 REPLICA_REPAIR = StateFile("replicas.json", RepairState)
 STAGE_REBUILDS = StateFile("stage_rebuilds.json", dict[int, tuple[StageRebuild, ...]])
-
-__getattr__ = moved_names(__name__)

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import msgspec
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.interval import Reason
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError, UsageError
@@ -621,6 +620,3 @@ def _cells(rank: RankStatus) -> tuple[str, str, str, str, str, str, str, str]:
         f"{rank.step_s * 1e3:.1f} ms" if rank.step_s else "",
         str(snapshot) if snapshot >= 0 else "",
     )
-
-
-__getattr__ = moved_names(__name__)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ftrain._compat import moved_names
 from ftrain.comms import wire
 from ftrain.comms.host.source_files import FileStamp
 
@@ -155,6 +154,3 @@ wire.register(
     StoreServed,
     ScriptEdited,
 )
-
-
-__getattr__ = moved_names(__name__)

@@ -24,7 +24,6 @@ from typing import NoReturn
 import msgspec
 
 import ftrain
-from ftrain._compat import moved_names
 from ftrain.comms.environment import RankContext, launch_context, rank_environment, variable
 from ftrain.comms.errors import (
     LaunchRefusedError,
@@ -382,6 +381,3 @@ def read_error_file(path: str) -> RankError:
         )
     except OSError, ValueError, KeyError, TypeError, AttributeError:
         return RankError()
-
-
-__getattr__ = moved_names(__name__)

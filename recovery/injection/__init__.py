@@ -25,7 +25,3 @@ The faults:
 - ``numerical.py``: the injector's side of the faults that make a step's numbers wrong.
 - ``bit_flip.py``: flips a bit inside a rank.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -16,7 +16,3 @@ The runtime can't import the launcher, and reaches it through ``rank_process.py`
 - ``nccl_retries.py``: NCCL's retry time, which ``recovery/protocol/timeouts.py`` adds to timeouts.
 - ``patching/``: the registry of all that ftrain changes in the process.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -17,8 +17,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ftrain._compat import moved_names
-
 KEY = "BackendSelect"  # below autograd and tensor subclasses, and active in inference mode too
 
 
@@ -176,6 +174,3 @@ def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     skip = frames._FrameAction.SKIP
     frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
     return function
-
-
-__getattr__ = moved_names(__name__)

@@ -6,7 +6,6 @@ import functools
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 
-from ftrain._compat import moved_names
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
 from ftrain.runtime.base.transient_errors import Raised, is_transient
@@ -135,6 +134,3 @@ def _kept_by_click(ended: SystemExit) -> BaseException | None:
             if isinstance(error, BaseException):
                 return error
     return None
-
-
-__getattr__ = moved_names(__name__)

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 import xxhash
 
-from ftrain._compat.attributes import released_attributes
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.configs.schema import DilocoConfig
@@ -43,7 +42,6 @@ class Epoch:
         return iter(range(self._batches))
 
 
-@released_attributes
 class TrainerGroup:
     """A trainer's part in a fleet.  The adapter calls :meth:`use`, and sets :attr:`stop`."""
 

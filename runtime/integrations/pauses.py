@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.comms.errors import StateError
 
@@ -35,6 +34,3 @@ def _elements(tree: object) -> int:
     if isinstance(tree, Mapping):
         tree = list(tree.values())
     return sum(map(_elements, tree)) if isinstance(tree, list | tuple) else 0
-
-
-__getattr__ = moved_names(__name__)

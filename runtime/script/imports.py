@@ -24,7 +24,6 @@ from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
-from ftrain._compat import moved_names
 from ftrain.comms.host.source_files import FileStamp, is_installed, is_library_file, stamp_file
 from ftrain.runtime.script.guesses import StartGuesses
 from ftrain.runtime.script.source import parse
@@ -439,6 +438,3 @@ def _patched(node: ast.AST, aliases: dict[str, str]) -> str:
         case ast.Call(ast.Name("setattr"), [owner, *_]):
             return _dotted(owner, aliases)
     return ""
-
-
-__getattr__ = moved_names(__name__)

@@ -13,8 +13,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain._compat import moved_names
-
 CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 GENERATORS = (
     random.Random,
@@ -192,6 +190,3 @@ def packages_of(kind: type) -> set[str]:
 def is_atom(value: object) -> bool:
     """Whether the value is None, or exactly a bool, an int, a float, a str or bytes."""
     return id(type(value)) in _ATOM_IDS
-
-
-__getattr__ = moved_names(__name__)

@@ -36,7 +36,3 @@ A restore on another number of ranks:
 - ``seeding/``: keeps ranks' random numbers equal or apart.
 - ``repartition/``: gives each pipeline stage its part of a run that had other stages.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

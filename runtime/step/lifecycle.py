@@ -26,8 +26,6 @@ from contextlib import AbstractContextManager
 from operator import attrgetter
 from typing import Any, NoReturn
 
-from ftrain._compat import moved_names
-from ftrain._compat.attributes import released_attributes
 from ftrain.checkpoint.capture.late_tree import SmallState
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.environment import RankEnvironment
@@ -96,7 +94,6 @@ def _of_part(path: str) -> Any:
     return property(attrgetter(path), assign)
 
 
-@released_attributes
 class StepLifecycle:
     """Takes a rank through its steps, in one :class:`Generation` after another.
 
@@ -802,6 +799,3 @@ class StepLifecycle:
         STOPS.forget_loop()
         if self.loop.on_stop is not None:
             self.loop.on_stop()
-
-
-__getattr__ = moved_names(__name__)

@@ -123,7 +123,3 @@ For the launcher:
 
 - ``loss_probability.py``: how likely a snapshot is to be lost despite parity.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

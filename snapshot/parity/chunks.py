@@ -18,7 +18,6 @@ from functools import partial
 
 import xxhash
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.header import PAGE_BYTES, sealed_header
 from ftrain.comms.errors import (
     CorruptionError,
@@ -338,6 +337,3 @@ def _with_digest(pieces: Iterable[memoryview]) -> Iterator[memoryview]:
             digest.update(block)
             yield block
     yield memoryview(digest.digest())
-
-
-__getattr__ = moved_names(__name__)

@@ -21,7 +21,6 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.digest import DIGEST_BYTES, digest_of
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError, MemoryShortError, StateError
@@ -262,6 +261,3 @@ def _read_record(buffer: memoryview, where: str) -> ParityRecord:
     if digest_of(body) != digest:
         raise CorruptionError(f"{where} has a damaged record")
     return decode_record(body, where)
-
-
-__getattr__ = moved_names(__name__)

@@ -7,11 +7,11 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from mock_store import mock_store
+from pyarrow.fs import FileSystem
 from s3_server import S3Server, endpoint_of, gateway
 from secured_etcd import authority, certificate
 
 from ftrain.checkpoint.remote.backends.s3 import settings
-from ftrain.checkpoint.remote.filesystems import open_filesystem
 from ftrain.checkpoint.remote.place import Place
 from ftrain.checkpoint.remote.protocol.limits import Limits
 from ftrain.comms.errors import ConfigError, StoreRefusedError, StoreUnreachableError
@@ -130,12 +130,12 @@ def test_a_private_authority_without_a_key_usage(tmp_path):
 @pytest.mark.parametrize("prefix", ["run", "a%20b/lr=1e-3,%C3%A4+%25%23~[x]"])
 def test_what_pyarrow_has_stored_is_read(conditional_s3, prefix):
     uri = conditional_s3.uri(f"bucket/{prefix}")
-    old = open_filesystem(uri, ONCE)
+    filesystem, root = FileSystem.from_uri(f"{uri}&region=us-east-1")
     for name, content in (("1/5/rank0.seg", b"x"), ("1/6/rank0.seg", b"y"), ("1/6.pin", b"")):
-        with old.fs.open_output_stream(f"{old.root}/{name}") as stream:
+        with filesystem.open_output_stream(f"{root}/{name}") as stream:
             stream.write(content)
-    old.fs.delete_file(f"{old.root}/1/5/rank0.seg")  # leaves a folder marker
-    old.fs.create_dir(f"{old.root}/1/6")
+    filesystem.delete_file(f"{root}/1/5/rank0.seg")  # leaves a folder marker
+    filesystem.create_dir(f"{root}/1/6")
     with closing(Place(uri, ONCE)) as place:
         assert place.sizes() == {"1/6/rank0.seg": 1, "1/6.pin": 0}
         assert place.names_in("1/6") == {"rank0.seg"}

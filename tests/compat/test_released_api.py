@@ -7,22 +7,18 @@ import builtins
 import importlib
 import json
 import pkgutil
-import subprocess
-import sys
 
 import pytest
 import surface
-import torch
-from forked_script import DEEPSPEED, imported, python
 from store_run import RELEASES
 
 import ftrain
 from ftrain.comms import errors, wire
 from ftrain.comms.protocol.handshake import ClientHandshake, Identity, ServerHandshake
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.coordinator.host_registry import HostRegistry
-from ftrain.launch.resolve import resolve
-from ftrain.recovery.faults import CATALOGUE, parse_fault
+from ftrain.recovery.injection.faults import CATALOGUE, parse_fault
 
 SURFACES = {
     p.parent.name: json.loads(p.read_text()) for p in sorted(RELEASES.glob("*/surface.json"))
@@ -31,16 +27,6 @@ SURFACES = {
 GREETING = bytes.fromhex(
     "66747261696e03000134000000000000000000000000000000000000000000000000000000000000"
     "00000001000000010000000000000001720566726f6e74"
-)
-RUNNABLE = (
-    "launch.cli",
-    "launch.agent",
-    "launch.coordinator",
-    "launch.fleet_coordinator",
-    "launch.worker_server",
-    "snapshot.manager",
-    "recovery.injection",
-    "checkpoint.remote.worker",
 )
 
 
@@ -62,55 +48,6 @@ def includes(today, released):
     if isinstance(released, list):
         return len(today) == len(released) and all(map(includes, today, released, strict=False))
     return today == released
-
-
-IMPORT_ALL = """
-import importlib, torch
-for module, names in RELEASED:
-    imported = importlib.import_module(f"ftrain.{module}")
-    missing = [name for name in names.split() if not hasattr(imported, name)]
-    assert not missing, (module, missing)
-"""
-
-
-@pytest.mark.slow
-def test_every_class_and_function_imports_from_its_released_path(tmp_path, warm_imports):
-    """In another process, because importing a rank's modules may install hooks."""
-    released = [entry for one in SURFACES.values() for entry in one.get("modules", {}).items()]
-    (tmp_path / "job.py").write_text(IMPORT_ALL.replace("RELEASED", repr(released)))
-    with warm_imports(*DEEPSPEED), imported(*DEEPSPEED):
-        done = python(tmp_path, "job.py")
-    assert done.returncode == 0, done.stderr
-
-
-OLD_PATHS = """
-import importlib.util, pkgutil, sys, ftrain.runtime
-from unittest import mock
-for old, new in {
-    "lifecycle": "step.lifecycle",
-    "data.epochs": "step.epochs",
-    "data.libraries.base": "state.data.libraries.base",
-    "deepspeed.tags": "integrations.deepspeed.tags",
-    "restore.progress": "state.loading.progress",
-    "state.resizing": "extensions.resize.per_rank_state",
-}.items():
-    module = pkgutil.resolve_name(f"ftrain.runtime:{old}")
-    assert module is importlib.import_module(f"ftrain.runtime.{old}"), old
-    assert module is sys.modules[f"ftrain.runtime.{new}"], old
-    assert module.__name__ == module.__spec__.name == f"ftrain.runtime.{new}", old
-with mock.patch("ftrain.runtime.pipeline.partition.STAGES_MIN", 99):
-    assert ftrain.runtime.extensions.pipeline.partition.STAGES_MIN == 99
-assert importlib.util.find_spec("ftrain.runtime.check.never_existed") is None
-assert not hasattr(ftrain.runtime, "never_existed")
-"""
-
-
-@pytest.mark.slow
-def test_a_moved_module_is_one_object_under_both_paths(tmp_path):
-    (tmp_path / "job.py").write_text(OLD_PATHS)
-    with imported():
-        done = python(tmp_path, "job.py")
-    assert done.returncode == 0, done.stderr
 
 
 @each_release("exports")
@@ -148,27 +85,6 @@ def test_the_next_release_pins_the_api_page_and_no_internal_name():
     # The checks of this file can read such pins.
     test_documented_calls_take_the_released_arguments(pins["signatures"])
     test_packages_export_the_released_names(pins["exports"])
-
-
-@pytest.mark.parametrize(
-    ("short", "released"),
-    [
-        ("dcp:FtrainWriter", "runtime.dcp:FtrainWriter"),
-        ("deepspeed:use", "runtime.deepspeed:use"),
-        ("fleet:Fleet", "comms.fleet.fleet:Fleet"),
-        ("fleet:Reduction", "comms.collectives.arithmetic:Reduction"),
-        ("fleet:Quantisation", "comms.collectives.quantise:Quantisation"),
-    ],
-)
-def test_a_short_path_yields_the_released_object(short, released):
-    assert pkgutil.resolve_name(f"ftrain.{short}") is pkgutil.resolve_name(f"ftrain.{released}")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("module", RUNNABLE)
-def test_modules_run_under_their_released_names(module):
-    command = [sys.executable, "-m", f"ftrain.{module}", "--help"]
-    assert "usage:" in subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
 @pytest.mark.parametrize("command", in_any_release("flags"))
@@ -266,36 +182,3 @@ def test_errors_keep_their_exit_codes_and_base_classes(released):
         assert kind.exit_code == int(code), name
         for base in bases:
             assert issubclass(kind, getattr(errors, base, None) or getattr(builtins, base)), name
-
-
-def test_a_lifecycle_has_its_released_attributes(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    model = torch.nn.Linear(2, 1)
-    with ftrain.Session(model=model, optimizer=torch.optim.SGD(model.parameters())) as session:
-        lifecycle = session._lifecycle
-        assert lifecycle.keeper is lifecycle.generation.backend
-        assert lifecycle.rollback.in_loop is lifecycle.rollback.position_read is False
-        lifecycle.rollback.position_read = True
-        assert lifecycle.rollback.replacement.position_read
-        assert lifecycle.records is lifecycle.generation.records
-
-
-def test_renamed_methods_of_a_data_position_work_under_their_released_names():
-    from ftrain.runtime.state.data.loader_position import LoaderPosition
-
-    position = LoaderPosition(torch.utils.data.DataLoader(range(8), batch_size=2), None, 0)
-    assert position.terms() == position.matching_settings() != {}
-    assert position.deal == position.shard_batches  # the subclass's method
-    assert position.dealt is position.sharded_over_groups is True
-
-
-@pytest.mark.parametrize(
-    ("module", "released", "today"),
-    [
-        ("comms.fleet.protocol.messages", "Terms", "MatchingSettings"),
-        ("snapshot.lanes", "ONE_LANE", "CALLING_THREAD"),
-    ],
-)
-def test_a_renamed_constant_keeps_its_released_name(module, released, today):
-    imported = importlib.import_module(f"ftrain.{module}")
-    assert getattr(imported, released) is getattr(imported, today)

@@ -1,16 +1,17 @@
 """An event log that each release wrote, with the report that the release printed for it."""
 
 import re
+import time
 
 import pytest
 from store_run import RELEASES
 
-from ftrain.comms.events import EventLog, read_events
+from ftrain.comms.monitoring.events import EventLog, read_events
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.launch.common.run_files.events import UnknownEvent, read_log, write_event
-from ftrain.launch.report import show_report, tell
-from ftrain.launch.saved import read_saved
-from ftrain.launch.state import withdrawn_in
+from ftrain.launch.reporting.report import show_report
+from ftrain.launch.reporting.status import SavedStatus
+from ftrain.launch.reporting.summary import RunSummary
 
 each_log = pytest.mark.parametrize(
     "run", sorted(RELEASES.glob("*/log")), ids=lambda run: run.parent.name
@@ -63,11 +64,12 @@ def test_the_report_has_the_figures_that_the_release_printed(run, capsys):
     assert sum(phases) == pytest.approx(ends[-1], abs=0.005 * len(phases) + 0.001)
 
 
-def test_the_released_readers_still_take_dicts():
-    log = RELEASES / "b39c49d/log/events.jsonl"
-    (story,), dropped = tell(read_events(log))
-    assert (story.published, story.exit_code, dropped) == (["4", "30"], 0, 0)
-    assert story.incidents[0]["restore"]["level"] == "memory"
-    saved = read_saved(read_events(log))
+def test_the_summary_of_the_first_release_has_its_checkpoints_and_incident():
+    summary = RunSummary.read(RELEASES / "b39c49d/log/events.jsonl")
+    (launch,) = summary.launches.values()
+    assert (list(launch.published_steps), launch.exit_code) == ([4, 30], 0)
+    assert summary.dropped_events == 0
+    assert launch.incidents[0].restore.level == "memory"
+    saved = SavedStatus.of(summary, time.time())
     assert (saved.durable_step, saved.copied_step) == (30, 30)
-    assert withdrawn_in(log) == {VersionId(1, 20)}
+    assert summary.withdrawn == {VersionId(1, 20)}

@@ -21,8 +21,6 @@ from locations import ROOT
 from module_path import MODULES
 
 import ftrain
-from ftrain._compat import current_name
-from ftrain._compat.paths import MOVED
 
 PACKAGES = ("launch", "runtime", "recovery", "snapshot", "checkpoint", "comms", "configs")
 # Each may import itself and those after it. The public modules come first. The parser checks values
@@ -62,7 +60,7 @@ PURE_MODULES = frozenset(
         statistics string struct textwrap types typing zlib""",
     )
 )
-PURE_FTRAIN_MODULES = frozenset({"ftrain.comms.errors", "ftrain.configs.schema", "ftrain._compat"})
+PURE_FTRAIN_MODULES = frozenset({"ftrain.comms.errors", "ftrain.configs.schema"})
 IMPURE_CALLS = frozenset({"open", "input", "print", "exec", "eval", "__import__"})
 
 PATH_LOOKUPS = frozenset({"exists", "is_dir", "is_file", "is_symlink", "glob", "rglob"})
@@ -309,20 +307,6 @@ def launch_roles(source: Source) -> Complaints:
             yield line, f"launch/{role} must not import {name}"
 
 
-def released_paths(source: Source) -> Complaints:
-    """Only the compatibility tests import a moved module by its released path."""
-    if source.path.startswith("tests/compat/"):
-        return
-    for line, name in source.imports():
-        rest = name.removeprefix("ftrain.")
-        for module in (rest, rest.rpartition(".")[0]) if rest != name else ():
-            if not (new := current_name(module) or ", ".join(MOVED.get(module, ()))):
-                continue
-            path = ROOT / module.replace(".", "/")
-            if not (path / "__init__.py").exists() and not path.with_suffix(".py").exists():
-                yield line, f"{module} has moved to {new}"
-
-
 def exception_handlers(source: Source) -> Complaints:
     """No bare except; a broad one in package code says why, in a comment beside it."""
     for node in source.nodes:
@@ -496,7 +480,6 @@ RULES: tuple[Callable[[Source], Complaints], ...] = (
     script_reading,
     function_length,
     launch_roles,
-    released_paths,
     exception_handlers,
     printing,
     path_lookups,
@@ -517,7 +500,6 @@ def sources() -> list[Source]:
     """Every Python file of the repository, parsed once."""
     paths = [path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py")]
     paths += (ROOT / "ftrain").glob("*.py")
-    paths += (ROOT / "ftrain/_compat").glob("*.py")
     return [Source(path.relative_to(ROOT).as_posix(), path.read_text()) for path in sorted(paths)]
 
 
@@ -575,7 +557,6 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (function_length, "tests/x.py", "class A:\n  async def f(self):\n" + "    pass\n" * 70),
     (launch_roles, "launch/coordinator/x.py", "from ftrain.launch.agent.reaper import Reaper"),
     (launch_roles, "launch/agent/x.py", "from ..coordinator import state"),
-    (released_paths, "tests/x.py", "from ftrain.launch.words import size_text"),
     (exception_handlers, "tests/x.py", "try:\n    f()\nexcept:\n    pass"),
     (exception_handlers, "comms/x.py", "try:\n    f()\nexcept Exception:\n    pass"),
     (exception_handlers, "comms/x.py", "try:\n    f()\nexcept (OSError, BaseException):\n    pass"),
@@ -603,7 +584,6 @@ VIOLATIONS: list[tuple[Callable[[Source], Complaints], str, str]] = [
     (runtime_layers, "runtime/session.py", "import ftrain.runtime.integrations.driver"),
     (runtime_layers, "runtime/sixth/x.py", ""),
     (lifecycle_fields, "runtime/session.py", "a, self._lifecycle.on_stop = 1, None"),
-    (released_paths, "tests/x.py", "from ftrain.runtime.check import resume"),
     (message_terms, "recovery/x.py", "text = f'step {step} of epoch {number}'"),
     (message_terms, "runtime/x.py", "raise StateError('the image is torn')"),
 ]

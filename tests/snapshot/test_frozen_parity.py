@@ -82,9 +82,8 @@ SMALL_BLOCK = 4 * PAGE_BYTES
 
 @pytest.fixture
 def small_blocks(monkeypatch):
-    parity = ("layout", "stripes", "encoder", "reuse", "frozen_digests")
-    for module in ("chunks", *(f"parity.{name}" for name in parity)):
-        monkeypatch.setattr(f"ftrain.snapshot.{module}.BLOCK_BYTES", SMALL_BLOCK)
+    for module in ("chunks", "layout", "stripes", "encoder", "reuse", "frozen_digests"):
+        monkeypatch.setattr(f"ftrain.snapshot.parity.{module}.BLOCK_BYTES", SMALL_BLOCK)
 
 
 class Node(Source):

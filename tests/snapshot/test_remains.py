@@ -15,7 +15,8 @@ from ftrain.comms.errors import StateError
 from ftrain.comms.protocol.messages import Rebuild
 from ftrain.snapshot.erasure.engines import engine
 from ftrain.snapshot.node_row import ImageRow, NodeRow
-from ftrain.snapshot.parity.chunks import node_row, own_images, sound_answer, sound_chunks
+from ftrain.snapshot.parity.chunks import node_row, own_images, sound_answer
+from ftrain.snapshot.parity.damage import sound_chunks
 from ftrain.snapshot.parity.layout import ParityReader, ParityRecord
 from ftrain.snapshot.parity.stripes import Chunk, RowChunk, Summer
 from ftrain.snapshot.parity.survivors import HopelessError, Remains

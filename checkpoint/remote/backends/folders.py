@@ -45,9 +45,7 @@ class Folders:
     def __init__(self, uri: str, limits: Limits) -> None:
         self._name = place_name(uri)
         self._limits = limits
-        filesystem = self._call(open_filesystem, uri, limits)
-        self._fs = filesystem.fs
-        self._root = filesystem.root
+        self._fs, self._root = self._call(open_filesystem, uri)
         self._is_local = self._fs.type_name == "local"
 
     def sizes(self, folder: str) -> dict[str, int]:

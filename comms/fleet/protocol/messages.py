@@ -20,7 +20,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from ftrain._compat import moved_names
 from ftrain.comms.fleet.protocol.place import Place
 from ftrain.comms.fleet.protocol.ring.ring import OpId
 
@@ -320,6 +319,3 @@ class FleetHard:
     halting: bool = False  # the rings were told to stop, and no view has been granted since
     ended_s: float = 0.0  # Unix time at which all groups finished the run's last step, or 0
     steps: tuple[KnownStep, ...] = ()  # each group's last known step
-
-
-__getattr__ = moved_names(__name__)

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from typing import Self
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.interval import Interval, Reason, best_interval_s, follows_writes, lost_share
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.protocol.messages import NodeReport, NodeState, Notice, VersionId
@@ -196,6 +195,3 @@ def interval_advice(
         f"({source}): checkpoint.every_s={best_s:.0f} would lose {best_loss:.1%} of the time if "
         f"memory did not survive, {every_s:g} loses {min(loss, 1.0):.1%} (Young and Daly)"
     )
-
-
-__getattr__ = moved_names(__name__)

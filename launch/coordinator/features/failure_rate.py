@@ -8,7 +8,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
-from ftrain._compat.coordinator import SummaryObservations
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import NO_MTBF, Mtbf
 from ftrain.comms.timers import sleep_aligned
@@ -46,7 +45,7 @@ class JobFailureRate(JobFeature):
         directory: Path,
         files: FileQueue,
         broadcast: Callable[[Mtbf], None],
-        observed: Observed | None = None,
+        observed: Observed,
         local_world: int = 1,
     ) -> None:
         # The newest estimate, and the one that the nodes were told last.
@@ -68,7 +67,7 @@ class JobFailureRate(JobFeature):
         self._training_nodes = 0
         self._looked_s = 0.0
         self._ended = False
-        self._observed = observed or SummaryObservations(launch)
+        self._observed = observed
         self._dropped_troubles = Counter(self._observed.current.troubles) - _troubles(launch)
         self._troubles = self._dropped_troubles + _troubles(launch)
 

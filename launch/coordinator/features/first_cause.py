@@ -7,7 +7,6 @@ import re
 import time
 from typing import Self, cast
 
-from ftrain._compat.attributes import released_attributes
 from ftrain.comms.protocol.messages import FailureKind, NodeReport, Notice, RankFailure
 from ftrain.launch.common.run_files.events import Event
 from ftrain.launch.coordinator.features.base import JobContext, JobFeature
@@ -27,7 +26,6 @@ _ANNOUNCED = (
 )
 
 
-@released_attributes
 class FirstCause(JobFeature):
     """An error about a lost peer is shown only if all ranks have stopped without another cause.
 

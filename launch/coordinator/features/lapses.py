@@ -11,8 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from ftrain._compat.attributes import released_attributes
-from ftrain._compat.coordinator import SummaryObservations
 from ftrain.checkpoint.interval import Interval
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import FtrainError
@@ -53,7 +51,6 @@ _TRANSFER_BYTES_PER_S = 5e7
 _ALLOCATION_S = 20.0
 
 
-@released_attributes
 class JobLapses(JobFeature):
     """Watches all tiers.  ``announce`` has to fold each notice into ``observed``.
 
@@ -71,7 +68,7 @@ class JobLapses(JobFeature):
         announce: Callable[[Notice], None],
         send: Callable[[int, object], None],
         save: Callable[[], None],
-        observed: Observed | None = None,
+        observed: Observed,
     ) -> None:
         assert summary.latest is not None
         self._config = config
@@ -79,7 +76,7 @@ class JobLapses(JobFeature):
         self._directory = directory
         self._bucket: DurableStore | None = None
         self._account = summary.latest.account
-        self._observed = observed or SummaryObservations(summary)
+        self._observed = observed
         self._uploads = uploads
         self._announce = announce
         self._send = send

@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Self
 
-from ftrain._compat.attributes import released_attributes
 from ftrain.comms.protocol.messages import NO_MTBF, MemoryLevel, Mtbf, NodeReport, Notice
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.run_files.events import (
@@ -36,7 +35,6 @@ _MEMORY_CHANGE = 1.5
 _COST_FIELD = "protection_lost_s"
 
 
-@released_attributes
 class ProtectionCosts(JobFeature):
     """Logs the time lost to protection and the schedule, and announces the memory.
 

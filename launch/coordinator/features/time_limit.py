@@ -9,7 +9,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Self
 
-from ftrain._compat.coordinator import SummaryObservations
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Notice, StopRequest, VersionId
@@ -23,7 +22,6 @@ from ftrain.launch.coordinator.features.grace import GraceCheck
 from ftrain.launch.coordinator.features.progress import Progress
 from ftrain.launch.coordinator.features.waits import JobWaits
 from ftrain.launch.coordinator.observations import Observed
-from ftrain.launch.reporting.summary import RunSummary
 from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.transitions import Phase
 
@@ -54,18 +52,17 @@ class TimeLimit(JobFeature):
         self,
         job: JobSpec,
         machine: Membership,
-        summary: RunSummary,
         *,
         estimate_s: Callable[[], float],
         total_steps: Callable[[], int | None],
         announce: Callable[[Notice], None],
         stop: Callable[[StopRequest], None],
         extend: Callable[[float], None],
-        observed: Observed | None = None,
+        observed: Observed,
     ) -> None:
         self._spec = job
         self._machine = machine
-        self._observed = observed or SummaryObservations(summary)
+        self._observed = observed
         self._estimate_s = estimate_s
         self._total_steps = total_steps
         self._announce = announce
@@ -88,7 +85,6 @@ class TimeLimit(JobFeature):
         return cls(
             job.spec,
             job.machine,
-            job.log.run_summary,
             estimate_s=lambda: interval.current.write_s or grace.estimate_s,
             total_steps=lambda: job.features[Progress].total_steps,
             announce=job.log.announce,

@@ -9,7 +9,6 @@ from typing import Self
 
 import msgspec
 
-from ftrain._compat.attributes import released_attributes
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import FleetObstacle, NodeReport, Notice
@@ -28,7 +27,6 @@ _SLOW_WRITE_S = 1.0
 _WITH_RANKS = (Phase.STARTING, Phase.RECOVERING, Phase.RUNNING)
 
 
-@released_attributes
 class JobWaits(JobFeature):
     """The membership machine's waits, and those of the coordinator's own I/O.
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ftrain._compat import moved_names
 from ftrain.recovery.protocol.membership.records import SizeState
 from ftrain.recovery.protocol.membership.sizing import (
     AwaitFirstNodes,
@@ -135,6 +134,3 @@ class ElasticSize:
     def _waited(self, what: str) -> int:
         """The ticks since this was first asked in the present generation."""
         return self._now - self._waiting_since.setdefault(what, self._now)
-
-
-__getattr__ = moved_names(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 
-from ftrain._compat import moved_names
 from ftrain.comms.protocol.messages import (
     FailureKind,
     Formation,
@@ -332,6 +331,3 @@ def stand_ins(
 def only_healed(report: NodeReport) -> bool:
     """Whether a node's ranks are beyond what they restored without having made a step."""
     return report.step > report.kept_max and not report.phases.stepped_ns
-
-
-__getattr__ = moved_names(__name__)

@@ -43,7 +43,3 @@ Comparing that with a record:
 - ``changes.py``: builds an ``Identity``, and sorts its differences from a saved one by their kind.
 - ``differences.py``: compares descriptions, and excuses what follows a limit or the world size.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -19,7 +19,6 @@ from typing import Any
 import numpy as np
 import xxhash
 
-from ftrain._compat import moved_names
 from ftrain.runtime.extensions.experiment.facts import Folder
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity
@@ -325,6 +324,3 @@ def _change(old: str, new: str, ids: Collection[str]) -> Folder:
     if differs_by_job_id(old, new, ids) or differs_by_job_id(*timeless, ids):
         return Folder.JOB
     return Folder.TIME if timeless[0] == timeless[1] else Folder.OTHER
-
-
-__getattr__ = moved_names(__name__)

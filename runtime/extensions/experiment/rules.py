@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from ftrain._compat import moved_names
 from ftrain.runtime.extensions.experiment.facts import Facts, Folder, Limit
 
 
@@ -246,6 +245,3 @@ def _distance(facts: Facts) -> tuple[int, ...]:
         has_moved,
         changes.folder,
     )
-
-
-__getattr__ = moved_names(__name__)

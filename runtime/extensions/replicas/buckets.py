@@ -15,7 +15,6 @@ from collections.abc import Iterable, Mapping, Sequence
 import torch
 import torch.distributed as dist
 
-from ftrain._compat.attributes import released_attributes
 from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer
 from ftrain.runtime.state.tensors.sharding import local_part
 
@@ -24,7 +23,6 @@ BUCKET_BYTES = 25 * 1024 * 1024  # DDP's default
 all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 
 
-@released_attributes
 class Bucket:
     """A flat host buffer for some gradients of one dtype.
 

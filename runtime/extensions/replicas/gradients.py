@@ -29,7 +29,6 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain._compat.attributes import released_attributes
 from ftrain.comms.errors import FtrainError, SessionError
 from ftrain.comms.fleet.collectives import memory
 from ftrain.comms.fleet.fleet import Fleet
@@ -122,7 +121,6 @@ class Gathering:
         )
 
 
-@released_attributes
 class Gradients:
     """Sums one rank's gradients with those of the same-numbered ranks of the other groups.
 

@@ -23,7 +23,6 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain._compat.attributes import released_attributes
 from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import (
@@ -66,7 +65,6 @@ class Sharding(NamedTuple):
     quota: int  # how many batches are handed out at a time, over all groups
 
 
-@released_attributes
 class FleetMember:
     """Joins the fleet, fetches its state if necessary, and averages gradients with other groups.
 

@@ -15,7 +15,6 @@ from contextlib import AbstractContextManager
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from ftrain._compat import moved_names
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.fleet.access import run_of
@@ -134,6 +133,3 @@ def matching_settings_of(
         "the number of trained parameters": sum(parameter.numel() for parameter in parameters),
     }
     return tuple((name, str(value)) for name, value in settings.items())
-
-
-__getattr__ = moved_names(__name__)

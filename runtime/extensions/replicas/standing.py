@@ -17,7 +17,6 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass
 
-from ftrain._compat.attributes import released_attributes
 from ftrain.checkpoint.device import StreamEvents, cuda_in_use, gpus_of, rank_gpu, use_in_thread
 from ftrain.checkpoint.tensors import StateTensor, storages_of
 from ftrain.comms.fleet.access import Access
@@ -45,7 +44,6 @@ class _Offer:
     snapshot: Snapshot | None = None  # the live tensors with their hashes, once `hasher` is done
 
 
-@released_attributes
 class Standing:
     """Serves this rank's state to the same-numbered ranks of joining groups.
 

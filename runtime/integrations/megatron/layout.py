@@ -15,7 +15,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from ftrain._compat import moved_names
 from ftrain.comms.errors import RestoreLimitError, StateError
 from ftrain.runtime.integrations.megatron import is_a
 from ftrain.runtime.integrations.megatron.support import (
@@ -241,6 +240,3 @@ def _leaves(tree: Any) -> Iterator[Any]:
             yield from _leaves(value)
     else:
         yield tree
-
-
-__getattr__ = moved_names(__name__)

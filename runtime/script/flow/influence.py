@@ -20,7 +20,6 @@ import ast
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
-from ftrain._compat import moved_names
 from ftrain.runtime.script.flow.program import (
     Name,
     Program,
@@ -396,6 +395,3 @@ def _reachable(starts: list[Name], *graphs: Mapping[Name, set[Name]]) -> set[Nam
             pending += new_names
             reached |= new_names
     return reached
-
-
-__getattr__ = moved_names(__name__)

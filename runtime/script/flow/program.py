@@ -20,7 +20,6 @@ from typing import Any
 
 import torch
 
-from ftrain._compat import moved_names
 from ftrain.runtime.script.modules import globals_of
 from ftrain.runtime.script.objects import classes, module_of
 from ftrain.runtime.script.source import tree_of_module
@@ -380,6 +379,3 @@ def container(node: ast.AST) -> ast.AST:
 def mutates(method: str) -> bool:
     """Whether a method of this name changes its object in place, as ``append`` and ``mul_`` do."""
     return method in MUTATORS or (method.endswith("_") and not method.endswith("__"))
-
-
-__getattr__ = moved_names(__name__)

@@ -34,8 +34,6 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from ftrain._compat import moved_names
-from ftrain._compat.attributes import released_attributes
 from ftrain.runtime.state.data.epoch_samples import SAMPLES_MAX, watch
 from ftrain.runtime.state.data.failed_batches import loads_in_process, watching
 from ftrain.runtime.state.data.notices import (
@@ -68,7 +66,6 @@ from ftrain.runtime.state.random_state import mix, random_state, set_random_stat
 _UNSEEDED_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
-@released_attributes
 class DataPosition:
     """Iterates any iterable, epoch after epoch, and counts the batches that were consumed.
 
@@ -947,6 +944,3 @@ class DataPosition:
         number of samples.
         """
         return {}
-
-
-__getattr__ = moved_names(__name__)

@@ -9,7 +9,6 @@ from typing import Any
 
 import torch
 
-from ftrain._compat import moved_names
 from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.optimizers.overrides import tensors_of
 from ftrain.runtime.state.tensors.fsdp1 import is_flattened
@@ -140,6 +139,3 @@ def _was_resized(base: Any) -> bool:
     except OSError:
         return False
     return bool(getattr(original, "vocab_size", 0) != getattr(base.config, "vocab_size", 0))
-
-
-__getattr__ = moved_names(__name__)

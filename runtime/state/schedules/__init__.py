@@ -4,7 +4,3 @@
 - ``curves.py``: what identifies a schedule, and its value at a step.
 - ``stretching.py``: after a resize, moves a scheduler to the same share of its new length.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

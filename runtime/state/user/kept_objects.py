@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.value_types import class_kind, take_apart
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.modules import is_outside_site_packages
@@ -113,6 +112,3 @@ def _is_record(kind: type) -> bool:
 
 def _package(kind: type) -> str:
     return module_of(kind).partition(".")[0]
-
-
-__getattr__ = moved_names(__name__)

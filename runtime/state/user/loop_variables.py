@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 
-from ftrain._compat import moved_names
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.frames import global_variables, script_frames, variables_by_scope
 from ftrain.runtime.script.objects import packages_of
@@ -78,6 +77,3 @@ def _read(
     ignored = KEPT.names | {(config, name) for config in configs for name in _SET_BY_SAVING}
     walker = Walker(skipped, _BUDGET, follows_code=True, kept=ignored)
     return dict(zip(found, walker.of_each(found.values()), strict=True))
-
-
-__getattr__ = moved_names(__name__)

@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.value_types import (
     FACTORIES,
     class_kind,
@@ -62,6 +61,3 @@ class ValueCheck:
             return kind.__module__ in sys.modules and kind.__module__ not in self._modules
         name = kind.__qualname__.partition(".")[0]
         return name not in self._globals and name in vars(sys.modules["__main__"])
-
-
-__getattr__ = moved_names(__name__)

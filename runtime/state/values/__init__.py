@@ -5,7 +5,3 @@
 - ``samples.py``: takes a few elements of many tensors, without waiting for a GPU.
 - ``digests.py``: digests of batches and tensors that are equal in every process.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

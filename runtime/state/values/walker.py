@@ -33,7 +33,6 @@ import torch
 import xxhash
 from torch.nn import Module
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.runtime.script.budget import (
@@ -647,6 +646,3 @@ def view_method(method: MethodType) -> Collection[Any]:
     The method's digest depends on that function's name.
     """
     return (method.__func__,) if type(method.__func__) is FunctionType else ()
-
-
-__getattr__ = moved_names(__name__)

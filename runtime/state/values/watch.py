@@ -18,7 +18,6 @@ from typing import Any
 import torch
 import xxhash
 
-from ftrain._compat import moved_names
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.modules import globals_of
 from ftrain.runtime.script.objects import PARTS_MAX, attributes, class_members, classes, items
@@ -243,6 +242,3 @@ class Runs[T]:
 
 def _shorter(keys: list[Any]) -> dict[Hashable, int]:
     return dict.fromkeys(keys, max(len(keys) // 4, _RUN_MIN) if len(keys) > _RUN_MIN else 0)
-
-
-__getattr__ = moved_names(__name__)

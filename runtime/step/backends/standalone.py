@@ -31,7 +31,6 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.capture.engine import CaptureStatistics
 from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.late_tree import SmallState, packed
@@ -961,6 +960,3 @@ def _only_imported_text(newest: DurableVersion) -> str:
         f"imported model: to start over from that, move {newest.where} away and run the script "
         "again"
     )
-
-
-__getattr__ = moved_names(__name__)

@@ -17,7 +17,3 @@ because the caches are cold, so observers mute the events that they don't need.
 - ``uneven.py``: detects ranks that take different numbers of steps under DDP's ``join()``.
 - ``faults.py``: fires injected faults at their points of a step.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

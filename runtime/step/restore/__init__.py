@@ -16,7 +16,3 @@ copies the bytes into the tensors and reads them back.
 - ``released_layouts.py``: reads tensor subclasses and packed shards as releases up to 0.6.0 saved
   them.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -14,7 +14,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ftrain._compat import moved_names
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError, RestoreError, RestoreLimitError, StateError
@@ -250,6 +249,3 @@ def file_readers(world_size: int) -> int:
     """Threads that restore one rank's state, when so many ranks on its node restore theirs."""
     cores = len(os.sched_getaffinity(0)) // world_size
     return max(_READERS if world_size == 1 else 1, min(cores, _READERS_MAX))
-
-
-__getattr__ = moved_names(__name__)

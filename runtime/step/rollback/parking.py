@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
-from ftrain._compat.attributes import released_attributes
 from ftrain.checkpoint.device import StreamEvents, gpus_of
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.monitoring.telemetry import Word
@@ -44,7 +43,6 @@ class RollbackControl(ObservedSteps, Protocol):
     def keep_update(self) -> None: ...
 
 
-@released_attributes
 class Rollback:
     """A rank's part in a rollback in place.  ``obstacle()`` decides whether it can take part."""
 

@@ -102,8 +102,7 @@ def zip_python(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def source_files() -> set[Path]:
     """The Python files of the package, relative to it."""
     files = {path.relative_to(ROOT) for name in PACKAGES for path in (ROOT / name).rglob("*.py")}
-    own = [*ROOT.glob("ftrain/*.py"), *ROOT.glob("ftrain/_compat/*.py")]
-    return files | {path.relative_to(ROOT / "ftrain") for path in own}
+    return files | {Path(path.name) for path in ROOT.glob("ftrain/*.py")}
 
 
 def installed_files(python: Path) -> dict[Path, bytes]:

@@ -3,55 +3,54 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from types import SimpleNamespace
 
-from ftrain._compat.interval_advice import History, advise
 from ftrain.comms.protocol.messages import NodeReport, NodeState, ProtectionCost, VersionId
-from ftrain.configs.schema import CheckpointConfig
-from ftrain.launch.common.run_files.events import WrittenData, parse_event
-from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval
+from ftrain.configs.schema import CheckpointConfig, FtrainConfig
+from ftrain.launch.common.run_files.events import WrittenData, WrittenEvent, parse_event
+from ftrain.launch.coordinator.features.checkpoint_interval import JobInterval, interval_advice
+from ftrain.launch.coordinator.features.failure_rate import JobFailureRate
 from ftrain.launch.exporter.collector import _protection_samples
 from ftrain.launch.reporting.status import protection_status
 from ftrain.launch.reporting.summary import RunSummary
+from ftrain.recovery.protocol.failure_history import Failures
 
 
-def event(kind: str, wall_s: float, launch: str = "a", **fields: Any) -> dict[str, Any]:
-    return {"kind": kind, "wall_s": wall_s, "launch": launch, **fields}
-
-
-def test_history_is_read_over_launches_without_the_time_between_them() -> None:
-    events = [
-        event("launch", 100),
-        event("written", 150, data={"cost_s": 0.7}),
-        event("incident", 160),
-        event("launch", 5000, "b"),
-        event("incident", 5040, "b"),
-        event("written", 5050, "b", data={"cost_s": 0.5}),
-    ]
-    assert History.read(events) == History(cost_s=0.5, incidents=2, elapsed_s=110.0)
-    assert History.read([]) == History()
+def advice(config, cost_s, failures=0, mtbf_s=0.0):
+    """What the coordinator of a run with that history announces; "" if nothing."""
+    history = SimpleNamespace(failures=Failures(count=failures), observed_mtbf_s=lambda _: mtbf_s)
+    events = [WrittenEvent(data=WrittenData(cost_s))] if cost_s else []
+    summary, told = RunSummary.of(events), []
+    interval = JobInterval(config, summary.enter_launch("a", 0), told.append)
+    interval._job = SimpleNamespace(
+        spec=SimpleNamespace(config=FtrainConfig()),
+        log=SimpleNamespace(run_summary=summary),
+        features={JobFailureRate: SimpleNamespace(history=history)},
+        machine=SimpleNamespace(members=[0]),
+    )
+    interval.give_advice()
+    return "".join(notice.text for notice in told)
 
 
 def test_the_interval_is_proposed_from_a_given_mtbf() -> None:
-    said = advise(CheckpointConfig(mtbf_s=3600.0), History(cost_s=0.5))
+    said = advice(CheckpointConfig(mtbf_s=3600.0), cost_s=0.5)
     assert "checkpoint.every_s=60 would lose 1.7%" in said
     assert "300 loses 4.3%" in said
 
 
 def test_the_interval_is_proposed_from_what_broke() -> None:
-    said = advise(CheckpointConfig(), History(cost_s=0.5, incidents=4, elapsed_s=14_400.0))
-    assert "every 3600 s (4 incidents)" in said
+    said = advice(CheckpointConfig(), cost_s=0.5, failures=4, mtbf_s=3600.0)
+    assert "every 3600 s (4 failures)" in said
 
 
 def test_nothing_is_said_without_knowledge_or_gain() -> None:
-    known = History(cost_s=0.5, incidents=4, elapsed_s=14_400.0)
-    assert advise(CheckpointConfig(), History(cost_s=0.5, incidents=2, elapsed_s=100.0)) == ""
-    assert advise(CheckpointConfig(mtbf_s=3600.0), History()) == ""
-    assert advise(CheckpointConfig(durable_every_s=60.0), known) == ""
-    assert advise(CheckpointConfig(durable_every_steps=10), known) == ""
-    assert advise(CheckpointConfig(enabled=False), known) == ""
-    often = History(cost_s=0.01, incidents=3, elapsed_s=12.0)
-    assert advise(CheckpointConfig(), often) == ""
+    known = {"cost_s": 0.5, "failures": 4, "mtbf_s": 3600.0}
+    assert advice(CheckpointConfig(), **known | {"failures": 2}) == ""
+    assert advice(CheckpointConfig(mtbf_s=3600.0), cost_s=0.0) == ""
+    assert advice(CheckpointConfig(durable_every_s=60.0), **known) == ""
+    assert advice(CheckpointConfig(durable_every_steps=10), **known) == ""
+    assert advice(CheckpointConfig(enabled=False), **known) == ""
+    assert advice(CheckpointConfig(), cost_s=0.01, failures=3, mtbf_s=4.0) == ""
 
 
 def test_the_interval_follows_the_slowest_node_and_status_and_a_new_coordinator_agree() -> None:
@@ -80,6 +79,6 @@ def test_the_interval_follows_the_slowest_node_and_status_and_a_new_coordinator_
     status = protection_status([], summary)
     assert status.lines() == ["checkpoints every 28.0 min, following their write time"]
     assert list(_protection_samples(status)) == [("copy_interval_seconds", {"level": "disk"}, 1680)]
-    assert "1680 loses" in advise(CheckpointConfig(mtbf_s=3600.0), History(cost_s=0.5), 1680)
+    assert "1680 loses" in interval_advice(CheckpointConfig(mtbf_s=3600.0), 1680, 0.5, 0.0, "")
     only_for_checkpoints = replace(training, protection=ProtectionCost())
     assert after_checkpoint(only_for_checkpoints, 420) == 300

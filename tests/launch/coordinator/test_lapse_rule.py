@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from summary_observations import SummaryObservations
 
 from ftrain.comms.protocol.messages import (
     MemoryLevel,
@@ -57,6 +58,7 @@ class Job:
 
     def new_coordinator(self):
         calls = {"announce": self.announce, "send": self.send, "save": self.save}
+        calls["observed"] = SummaryObservations(self.summary)
         self.rule = JobLapses(self.config, self, self.summary, None, self.uploads, **calls)
         self.rule._probed = lambda: self.disk
 

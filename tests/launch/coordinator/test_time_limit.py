@@ -6,6 +6,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from summary_observations import SummaryObservations
 
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.parser.resolve import resolve
@@ -41,12 +42,12 @@ class Job:
         self.limit = TimeLimit(
             self,
             self,
-            RunSummary.of(events),
             estimate_s=lambda: self.estimate_s,
             total_steps=lambda: 100,
             announce=self.notices.append,
             stop=lambda request: self.stop(request.cause),
             extend=self.extended_s.append,
+            observed=SummaryObservations(RunSummary.of(events)),
         )
         for step, write_s in enumerate(writes_s):
             for seconds in (write_s, 1.0):  # two nodes

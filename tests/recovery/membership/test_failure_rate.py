@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 from coordinated_job import STOPPED, running
+from summary_observations import SummaryObservations
 
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.protocol.messages import (
@@ -48,7 +49,8 @@ class Run:
     def new_coordinator(self):
         files = SimpleNamespace(submit=self.write)
         arguments = self.job.machine, self.launch, self.directory, files, self.told.append
-        self.rate = JobFailureRate(self.config, *arguments, local_world=self.local_world)
+        observed = SummaryObservations(self.launch)
+        self.rate = JobFailureRate(self.config, *arguments, observed, self.local_world)
         self.wait(0)
 
     def write(self, work):

@@ -13,7 +13,6 @@ from locations import ROOT
 from packaging.requirements import Requirement
 
 import ftrain
-from ftrain._compat.unsaved_attributes import UnsavedAttributes
 from ftrain.runtime.base.patching.catalog import missing
 from ftrain.runtime.integrations.versions import require_version, requirement
 
@@ -282,13 +281,3 @@ def test_the_extras_and_the_manual_state_the_supported_ranges():
     for package in ("transformers", "accelerate", "lightning"):
         assert requirement(package) in extras()[package]
         assert requirement(package) in (ROOT / "docs/reference/support.md").read_text()
-
-
-def test_a_counter_that_is_not_saved_is_reported_once():
-    callback = SimpleNamespace(count=0, patience=3)
-    watch = UnsavedAttributes([callback])
-    assert watch.check() == watch.check() == ""
-    callback.count += 1
-    warnings = [text for _ in range(30) if (text := watch.check())]
-    assert len(warnings) == 1
-    assert warnings[0].startswith("SimpleNamespace.count changed")

@@ -14,7 +14,7 @@ from ftrain.comms.transport.local import pair
 from ftrain.launch.worker.messages import InterruptLateImports, LateImports, Preload, ServerReady
 from ftrain.launch.worker.preloader import Preloader
 from ftrain.runtime.script import imports
-from ftrain.runtime.script.imports import Import, SetVariable, scan_script
+from ftrain.runtime.script.imports import Import, ScriptScanner, SetVariable
 
 LAZY = """
     import importlib
@@ -49,7 +49,11 @@ def scan(tmp_path, monkeypatch):
     def scan(files, module=""):
         write(tmp_path, files)
         target = module or str(tmp_path / "train.py")
-        return scan_script(target, module=bool(module), directory=str(tmp_path))
+        scanner = ScriptScanner(target, module=bool(module), directory=str(tmp_path))
+        scanner.start()
+        while scanner.advance():
+            pass
+        return scanner.found
 
     return scan
 

@@ -25,7 +25,7 @@ MODE = sys.argv[1]
 # By the step before which they are planted. Some errors follow the script's own call.
 IN_STEPS = {
     0: "runtime.extensions.checks.unsaved.check:look_at",
-    1: "runtime.step.observers.resizing:per_rank_entries",
+    1: "runtime.extensions.resize.per_rank_state:per_rank_entries",
     2: "runtime.extensions.numerics.spikes:unscaled",
     3: "runtime.extensions.numerics.origin:local_part",
     4: "runtime.extensions.diagnosis.step_timer:StepTimer.end_wait",

@@ -55,15 +55,15 @@ def parameters():
 def disturb(step):
     """Each fault happens once, also across restarts."""
     from ftrain.comms.errors import NumericsError
-    from ftrain.runtime import entry
+    from ftrain.runtime.base.rank_process import launcher
 
     fault, done = OPTIONS["faults"].get(str(step)), Path(f"fault-{step}-{RANK}")
     if fault is None or done.exists():
         return False
     done.touch()
     if then := fault.get("then"):
-        park = entry.launcher().park
-        entry.launcher().park = lambda earliest: disturbed_park(then, lambda: park(earliest))
+        park = launcher().park
+        launcher().park = lambda earliest: disturbed_park(then, lambda: park(earliest))
     if RANK in fault["ranks"]:
         for parameter in parameters():
             parameter.add_(1.0)

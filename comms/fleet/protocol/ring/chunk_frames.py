@@ -30,7 +30,6 @@ from hashlib import blake2b
 from hmac import compare_digest
 from typing import NamedTuple
 
-from ftrain._compat import moved_names
 from ftrain.comms.errors import LocalProtocolError, RemoteProtocolError
 from ftrain.comms.fleet.protocol.ring.ring import OpId
 
@@ -149,6 +148,3 @@ class HeadReceiver:
 
 def _authentication_tag(key: bytes, packed: bytes) -> bytes:
     return blake2b(packed, key=key, digest_size=_TAG_BYTES).digest()
-
-
-__getattr__ = moved_names(__name__)

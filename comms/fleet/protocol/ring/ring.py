@@ -32,8 +32,6 @@ from dataclasses import dataclass, field
 from enum import Enum, IntEnum
 from typing import NamedTuple
 
-from ftrain._compat import moved_names
-
 
 class Kind(IntEnum):
     """The kind of a collective."""
@@ -339,6 +337,3 @@ class RepairOperation(Plan):
             return (Phase.SPENT, chunk), Do.NOTHING
         is_last_receiver = (self.rank + 1) % self.ranks == source
         return (Phase.GATHER, chunk), Do.KEEP_AND_TELL if is_last_receiver else Do.KEEP_AND_SEND
-
-
-__getattr__ = moved_names(__name__)

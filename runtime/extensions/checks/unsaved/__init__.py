@@ -21,7 +21,3 @@ The attributes that a trainer's subclass adds:
 - ``places.py``, ``changes.py``: find them, and notice their changes.
 - ``storable.py``: prepares such a value for a snapshot, so that it can't end training.
 """
-
-from ftrain._compat import moved_names
-
-__getattr__ = moved_names(__name__)

@@ -7,7 +7,6 @@ from typing import Any
 
 import torch
 
-from ftrain._compat import moved_names
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.state.values.samples import sample_digest
 from ftrain.runtime.state.values.walker import Change, Holds, Reading, Walker
@@ -57,6 +56,3 @@ class ChangeWatch:
 
 def _joined(reading: Reading) -> list[torch.Tensor]:
     return reading.sample.joined if reading.sample is not None else []
-
-
-__getattr__ = moved_names(__name__)

@@ -22,7 +22,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain._compat import moved_names
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.flow.program import modules_of_class
 from ftrain.runtime.script.look import HeldObject, Key, Look
@@ -189,6 +188,3 @@ def modules_to_read(look: Look, changed: Iterable[Key]) -> dict[str, Mapping[str
             modules_of_class(type(held.value)) if is_scripts(module_of(type(held.layer))) else {}
         )
     return found
-
-
-__getattr__ = moved_names(__name__)

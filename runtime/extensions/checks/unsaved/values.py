@@ -16,7 +16,6 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from ftrain._compat import moved_names
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.frames import (
     function_name,
@@ -215,6 +214,3 @@ def _first_children(value: object) -> Iterator[Any]:
     if not (issubclass(kind, type | type(sys) | torch.Tensor) or kind is list or kind is dict):
         width = _INSIDE_BUDGET.width
         yield from islice(attributes(value, width).values(), width)
-
-
-__getattr__ = moved_names(__name__)

@@ -1,4 +1,4 @@
-"""Lets the coordinator's features be built from a summary alone, as they were released."""
+"""Stands for the coordinator's ObservationTracker in tests that edit a summary directly."""
 
 from __future__ import annotations
 
