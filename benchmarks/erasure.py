@@ -34,7 +34,7 @@ from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.snapshot.erasure.code import ErasureCode
 from ftrain.snapshot.erasure.engines import Engine, Numpy, engine
 from ftrain.snapshot.parity.layout import BLOCK_BYTES
-from ftrain.snapshot.parity.stripes import RowChunk, Summer, Term
+from ftrain.snapshot.parity.stripes import Summer, Term
 
 MEMCPY, OURS, REEDSOLO = "memcpy", "ours", "reedsolo (extrapolated)"
 PIECE_BYTES = 2048  # of each chunk, for reedsolo
@@ -127,6 +127,17 @@ def in_place(kind: Engine) -> Arm:
     return arm
 
 
+class Stream:
+    """A chunk in memory, which ``Summer`` reads block by block."""
+
+    def __init__(self, chunk: memoryview) -> None:
+        self.nbytes, self._rest = len(chunk), chunk
+
+    def read_into(self, buffer: memoryview) -> None:
+        """Copy the next bytes."""
+        buffer[:], self._rest = self._rest[: len(buffer)], self._rest[len(buffer) :]
+
+
 def as_read(kind: Engine) -> Arm:
     """As the snapshot manager does it with what it reads."""
 
@@ -139,7 +150,7 @@ def as_read(kind: Engine) -> Arm:
         def run() -> list[memoryview]:
             for target, row in zip(room, rows, strict=True):
                 pairs = zip(row, sources, strict=True)
-                summer.fill(target, [Term(factor, RowChunk(source)) for factor, source in pairs])
+                summer.fill(target, [Term(factor, Stream(source)) for factor, source in pairs])
             return room
 
         return Job(run, lambda found: found == work.wanted, work.nbytes)
@@ -241,7 +252,7 @@ def stripe_of(code: ErasureCode, size: int) -> list[memoryview]:
     for row in code.parity_rows:
         target = page_buffer(size)[:size]
         Summer(engine().engine).fill(
-            target, [Term(factor, RowChunk(chunk)) for factor, chunk in zip(row, data, strict=True)]
+            target, [Term(factor, Stream(chunk)) for factor, chunk in zip(row, data, strict=True)]
         )
         parity.append(target)
     return [*data, *parity]

@@ -20,12 +20,12 @@ from ftrain.comms.files import strict_path
 from ftrain.runtime.base.patching.catalog import DEEPSPEED_PEERS, DEEPSPEED_SAVES, check
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.deepspeed import tags
-from ftrain.runtime.integrations.deepspeed.engine import DurableEngine, Options, Statistics
+from ftrain.runtime.integrations.deepspeed.engine import DurableEngine, Options
 from ftrain.runtime.integrations.deepspeed.reading import read_state
 from ftrain.runtime.integrations.versions import requirement
 from ftrain.runtime.step.monitor.step_counter import report_step
 
-__all__ = ["DurableEngine", "Statistics", "complete_tags", "export", "use", "verify"]
+__all__ = ["complete_tags", "export", "use", "verify"]
 
 _SHM = "deepspeed_shm_comm"
 _patches = Patches(DEEPSPEED_SAVES)

@@ -47,7 +47,7 @@ from ftrain.runtime.state.training_state import TrainingState, named
 from ftrain.runtime.step.accumulation import StepBatches, accumulation_of
 from ftrain.runtime.step.batch import Batch
 from ftrain.runtime.step.epochs import EpochLoop
-from ftrain.runtime.step.generation import note, unsaved
+from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.lifecycle import StepLifecycle
 from ftrain.runtime.step.loop_end import LoopEnd, passes_through
 from ftrain.runtime.step.shared_steps import SharedSteps
@@ -57,7 +57,6 @@ from ftrain.runtime.step.status import Stage
 if TYPE_CHECKING:
     from ftrain.runtime.extensions.pipeline.stage import StageState
 
-__all__ = ["Session", "linger", "unsaved"]
 
 _current: weakref.ref[StepLifecycle] | None = None
 _session: weakref.ref[Session] | None = None

@@ -19,8 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, Self
 
-from ftrain.checkpoint.file_io.read_errors import retrying
-from ftrain.checkpoint.file_io.read_errors import unreadable as unreadable
+from ftrain.checkpoint.file_io.read_errors import retrying, unreadable
 from ftrain.checkpoint.page_size import PAGE_BYTES
 from ftrain.comms.errors import CorruptionError
 from ftrain.comms.files.disk_faults import before_read, before_write

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING
 
 from ftrain.comms.host.syscalls import memfd_create
 from ftrain.comms.protocol.phases import Phase as Phase
-from ftrain.comms.protocol.phases import Where as Where
 
 PAGE_BYTES = 64 * 1024
 FILE_BYTES = 24 * 1024 * 1024  # only what is written takes memory

@@ -46,7 +46,6 @@ NONCE_BYTES = 32
 _MAGIC = b"ftrain"
 _PREFIX = struct.Struct("<6sHBH")
 _BODY_BYTES_MAX = 512
-_PROOF_BYTES = 32
 _NUMBERS = struct.Struct("<iq")
 
 _HELLO = 1

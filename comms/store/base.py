@@ -98,8 +98,6 @@ class CoordinatorStore(Protocol):
         Raises StoreUnreachableError after ``timeout_s``, and StoreRefusedError.
         """
 
-    bury: Callable[..., None] = revoke_lease  # its released name
-
     def leader(self, timeout_s: float) -> Leader | None:
         """The current leader or None; StoreUnreachableError on timeout, or StoreRefusedError."""
 

@@ -77,8 +77,6 @@ class FileStore:
     def revoke_lease(self, number: int, timeout_s: float) -> None:
         """Do nothing: the kernel has released the dead leader's lock."""
 
-    bury = revoke_lease  # its released name
-
     def leader(self, timeout_s: float) -> Leader | None:
         """The current leader, or None; does not wait."""
         with _said(self._directory):

@@ -54,7 +54,6 @@ class ForkServerTimeout:
         give_up: told why; the wait is over then.
         kill: ends the server, which is caught in something.
         notify: receives the kind and text of each notice.
-        who: not used; programs for earlier releases pass it.
     """
 
     def __init__(
@@ -62,7 +61,6 @@ class ForkServerTimeout:
         give_up: Callable[[str], None],
         kill: Callable[[], None],
         notify: Callable[[str, str], None],
-        who: str = "",
     ) -> None:
         self._give_up = give_up
         self._kill = kill

@@ -345,11 +345,6 @@ def protection_status(nodes: Sequence[NodeStatus], summary: RunSummary) -> Prote
     )
 
 
-def is_running(run_dir: Path) -> bool:
-    """Whether an agent of the run is known to be alive, on any host.  Reads no logs."""
-    return JobHosts(run_dir, RunSummary()).has_agents
-
-
 def show_status(run_dir: str, *, as_json: bool) -> int:
     """Print the state of a run, or of each replica group of a fleet; returns the exit code: 0
     something runs, 1 nothing is known to."""

@@ -20,7 +20,6 @@ from ftrain.comms.transport.channel import Identity
 from ftrain.snapshot.network import Connections, Network
 from ftrain.snapshot.parity.reconstruction import Reconstruction
 from ftrain.snapshot.protocol.messages import RebuildProgress
-from ftrain.snapshot.source import Source
 from ftrain.snapshot.store import SlotStore
 
 # How long a rebuild retries while nothing arrives. It must exceed the time after which the
@@ -73,8 +72,6 @@ class Rebuilder:
         self._store = store
         self.progress = store.progress
         self._network = network or Network(identity, secret)
-        self._identity = identity
-        self._secret = secret
         self._on_progress = on_progress
         self._grow = grow
         self._address_of = address_of
@@ -222,8 +219,3 @@ class Rebuilder:
         # The store reads the new headers, and so finds the slots sealed.
         for place in places:
             self._store.reload(*place)
-
-    def source(self, node: int) -> Source:
-        """Return a connection to a node's manager. Only code for earlier releases calls this."""
-        address = self._address_of(node)
-        return Source(node, address, self._identity, self._secret, self.progress.advance)

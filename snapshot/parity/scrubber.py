@@ -33,7 +33,6 @@ from ftrain.snapshot.parity.stripes import lost_parts, parity_parts
 from ftrain.snapshot.parity.sums import damaged_inputs, fetch_sum
 from ftrain.snapshot.protocol.budget import scrub_interval_s
 from ftrain.snapshot.protocol.messages import StripeRange
-from ftrain.snapshot.source import Source
 
 _REPAIR_BYTES = 16 << 20  # how much is fetched and written back at a time
 _T = TypeVar("_T")
@@ -69,8 +68,6 @@ class Scrubber:
         self._slots = slots
         self._chunks = chunks
         self._connections = Connections(chunks.network or Network(identity, secret), address_of)
-        self._identity = identity
-        self._secret = secret
         self._every_s = every_s
         self._node_mtbf_s = 0.0  # the mean time between node losses; 0 if it is unknown
         self._on_repaired = on_mended
@@ -172,10 +169,6 @@ class Scrubber:
             return self._slots.reader(RoundId(record.epoch, record.round)) is reader
         except StateError:
             return False
-
-    def source(self, node: int) -> Source:
-        """Return a connection to a node's manager. Only code for earlier releases calls this."""
-        return Source(node, self._connections.address_of(node), self._identity, self._secret)
 
     async def _in_thread(self, work: Callable[[], _T]) -> _T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)

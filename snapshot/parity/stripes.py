@@ -17,7 +17,6 @@ from typing import Protocol
 
 from ftrain.checkpoint.file_io.files import page_buffer
 from ftrain.checkpoint.scatter import copy_bytes
-from ftrain.comms.errors import StateError
 from ftrain.snapshot.erasure.engines import Engine
 from ftrain.snapshot.parity.bundle import Bundle
 from ftrain.snapshot.parity.layout import BLOCK_BYTES, ParityRecord
@@ -191,62 +190,3 @@ class BundleChunk:
             copy_bytes(buffer[copied : copied + len(piece)], piece)
             copied += len(piece)
         self._offset += len(buffer)
-
-
-class RowChunk:
-    """A :class:`Chunk` that reads from one local buffer, such as a row of parity."""
-
-    def __init__(self, row: memoryview) -> None:
-        self.nbytes = len(row)
-        self._row = row
-        self._offset = 0
-
-    def read_into(self, buffer: memoryview) -> None:
-        """Copy the next bytes into ``buffer``. Raise StateError if too few are left."""
-        stop = self._offset + len(buffer)
-        if stop > len(self._row):
-            raise StateError(f"a chunk of parity has {len(self._row)} bytes, not {stop}")
-        buffer[:] = self._row[self._offset : stop]
-        self._offset = stop
-
-
-def rebuild(
-    record: ParityRecord,
-    node: int,
-    bundle: Bundle,
-    there: Callable[[int], Collection[int]],
-    open_part: Callable[[Part, int], Chunk],
-    summer: Summer,
-) -> None:
-    """Decode all snapshots of a lost ``node`` into ``bundle``, in the calling thread.
-
-    Only :meth:`Remains.rebuild` uses this. A job rebuilds with :class:`Reconstruction`, which lets
-    the survivors decode. Raises what :func:`lost_parts` and the chunks raise.
-
-    Args:
-        bundle: writable memory with the sizes of the lost snapshots.
-        there: given a stripe, returns the nodes whose part of it is usable.
-        open_part: given a part and a number of bytes, opens that many bytes of the part.
-    """
-    scratch = page_buffer(BLOCK_BYTES)
-    for chunk in range(record.group.data):
-        nbytes = bundle.present(chunk)
-        if not nbytes:
-            break
-
-        stripe = record.group.stripes_of(node)[chunk]
-        parts = lost_parts(record, node, chunk, there(stripe))
-        terms = [Term(part.factor, open_part(part, nbytes)) for part in parts if part.factor]
-        for start in range(0, nbytes, BLOCK_BYTES):
-            stop = min(start + BLOCK_BYTES, nbytes)
-            pieces = list(bundle.pieces(chunk, start, stop))
-            if len(pieces) == 1:
-                summer.fill_next(pieces[0], start, terms)
-                continue
-
-            # The block spans several buffers, so it is decoded first and then distributed.
-            summer.fill_next(scratch[: stop - start], start, terms)
-            copied = 0
-            for piece in pieces:
-                piece[:] = scratch[copied : copied + len(piece)]
-                copied += len(piece)

@@ -7,39 +7,17 @@ snapshot's ID, and an ``image`` is one rank's snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Protocol
+from collections.abc import Collection, Mapping, Sequence
 
-from ftrain.checkpoint.file_io.files import page_buffer
-from ftrain.checkpoint.formats.header import PAGE_BYTES
-from ftrain.checkpoint.formats.image import ImageReader
-from ftrain.comms.errors import CorruptionError, PeerLostError, StateError
-from ftrain.comms.protocol.messages import Rebuild, RoundId, VersionId
-from ftrain.snapshot.node_row import ImageRow
-from ftrain.snapshot.parity.bundle import Bundle
+from ftrain.comms.errors import PeerLostError, StateError
+from ftrain.comms.protocol.messages import Rebuild, VersionId
 from ftrain.snapshot.parity.layout import ParityRecord, decode_record
-from ftrain.snapshot.parity.stripes import Chunk, Part, Summer, rebuild
 from ftrain.snapshot.protocol.messages import SoundAnswer
 from ftrain.snapshot.protocol.placement import ParityGroup
 
 
 class HopelessError(StateError):
     """The rebuild is impossible, so retrying is useless."""
-
-
-class Holder(Protocol):
-    """A survivor from which :meth:`Remains.rebuild` reads parts, such as a :class:`Source`.
-
-    Its methods raise an FtrainError if the survivor does not supply the part.
-    """
-
-    def chunk(self, version: VersionId, chunk: int, chunk_bytes: int, nbytes: int) -> Chunk:
-        """Open the first ``nbytes`` of one of the survivor's data chunks."""
-        ...
-
-    def row(self, round_: RoundId, stripe: int, row: int, nbytes: int) -> Chunk:
-        """Open the first ``nbytes`` of one of the survivor's parity chunks."""
-        ...
 
 
 class Remains:
@@ -128,62 +106,6 @@ class Remains:
                 f"{count} chunks are sound of a stripe that needs {group.data}{damage}"
             )
 
-    def rebuild(
-        self,
-        room: Mapping[int, memoryview],
-        holder_of: Callable[[int], Holder],
-        summer: Summer,
-        require_current: Callable[[], None] = lambda: None,
-    ) -> None:
-        """Fetch all inputs, and decode the lost snapshots here, in the calling thread.
-
-        Only code for earlier releases calls this. ftrain itself uses :class:`Reconstruction`.
-
-        Args:
-            room: for each lost rank, writable memory of the size of its snapshot.
-            holder_of: returns the survivor with a given node number.
-            summer: computes the sums.
-            require_current: raises once the memory may not be written any more.
-
-        Raises:
-            CorruptionError: a result does not match the record. The holders' errors pass through
-                too. After any error, only the snapshots that were verified have a header.
-        """
-        # The headers are decoded into separate pages and copied in last, so that unfinished memory
-        # never looks like a snapshot. The keys keep each header directly before the rest of its
-        # rank.
-        headers = {rank: page_buffer(PAGE_BYTES) for rank in room}
-        pieces: dict[int, memoryview] = {}
-        for rank, view in room.items():
-            view[:PAGE_BYTES] = bytes(PAGE_BYTES)
-            pieces[2 * rank] = headers[rank]
-            pieces[2 * rank + 1] = view[PAGE_BYTES:]
-        bundle = Bundle(pieces, self.record.chunk_bytes)
-
-        def open_part(part: Part, nbytes: int) -> Chunk:
-            return self._open(holder_of(part.node), part, nbytes)
-
-        rebuild(self.record, self._order.lost, bundle, self.there, open_part, summer)
-
-        for image in self.images:
-            view = room[image.rank]
-            require_current()
-            view[:PAGE_BYTES] = headers[image.rank]
-            try:
-                _verify_image(view, image)
-            except CorruptionError:
-                view[:PAGE_BYTES] = bytes(PAGE_BYTES)
-                raise
-
-    def _open(self, holder: Holder, part: Part, nbytes: int) -> Chunk:
-        """Open up to ``nbytes`` of a part. A data chunk ends where its node's snapshots end."""
-        if part.row >= 0:
-            return holder.row(self._order.round, part.stripe, part.row, nbytes)
-        record = self.record
-        chunk = record.group.stripes_of(part.node).index(part.stripe)
-        present = record.of(part.node).nbytes - chunk * record.chunk_bytes
-        return holder.chunk(record.version, chunk, record.chunk_bytes, max(0, min(nbytes, present)))
-
 
 def has_part(group: ParityGroup, node: int, answer: SoundAnswer, stripe: int) -> bool:
     """Return whether a node's answer lists its part of ``stripe`` as sound."""
@@ -195,15 +117,3 @@ def has_part(group: ParityGroup, node: int, answer: SoundAnswer, stripe: int) ->
 def _shared_fields(record: ParityRecord) -> object:
     """Return the fields on which all records of one round and one parity group must agree."""
     return record.version, record.nodes, record.parity, record.chunk_bytes
-
-
-def _verify_image(view: memoryview, image: ImageRow) -> None:
-    """Raise CorruptionError unless ``view`` holds exactly the snapshot that ``image`` describes."""
-    where = f"rank {image.rank}'s rebuilt snapshot"
-    try:
-        reader = ImageReader(view, where=where)
-    except StateError as error:  # The header claims another format, which here means damage.
-        raise CorruptionError(str(error)) from None
-    if reader.digest != image.digest:
-        raise CorruptionError(f"{where} is not the one that was lost")
-    reader.verify()

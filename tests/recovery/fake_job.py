@@ -16,12 +16,12 @@ from typing import Any
 from ftrain.comms.job import JobSpec, read_job, write_job
 from ftrain.comms.monitoring.events import read_events
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FtrainConfig, LaunchConfig
-from ftrain.recovery.injection.faults import NodeFile, read_node_files
 from ftrain.recovery.injection.injector import (
     FAULTS_FILE,
     Injector,
 )
 from ftrain.recovery.injection.targets import freeze_node
+from ftrain.recovery.node_file import NodeFile, read_node_files
 
 HERE = Path(__file__).parent
 COORDINATOR = "import signal; 'coordinator'; signal.pause()"

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ftrain.comms.host.process import die_with_parent
 from ftrain.comms.monitoring.telemetry import TelemetryPage
-from ftrain.recovery.injection.faults import NodeFile, NodeRank, write_node_file
+from ftrain.recovery.node_file import NodeFile, NodeRank, write_node_file
 
 CHILD = str(Path(__file__).with_name("rank_child.py"))
 SLEEPER = """

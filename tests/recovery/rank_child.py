@@ -21,7 +21,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from ftrain.comms.host.process import die_with_parent
-from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Where, Word
+from ftrain.comms.monitoring.telemetry import Phase, TelemetryPage, Word
+from ftrain.comms.protocol.phases import Where
 from ftrain.recovery.injection.faults import (
     FaultKind,
     fix_fault_offset,

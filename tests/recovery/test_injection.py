@@ -22,7 +22,6 @@ from ftrain.comms.job import read_job
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.configs.schema import FaultConfig, FaultsConfig
 from ftrain.recovery.injection.coordinator_hold import is_held
-from ftrain.recovery.injection.faults import NodeFile, NodeRank, read_node_files
 from ftrain.recovery.injection.injector import (
     FAULTS_FILE,
     Injector,
@@ -31,7 +30,13 @@ from ftrain.recovery.injection.injector import (
 )
 from ftrain.recovery.injection.job_view import JobView
 from ftrain.recovery.injection.targets import TargetProcess, check_memory_trap, freeze_node
-from ftrain.recovery.node_file import node_file_path, write_node_file
+from ftrain.recovery.node_file import (
+    NodeFile,
+    NodeRank,
+    node_file_path,
+    read_node_files,
+    write_node_file,
+)
 
 pytestmark = pytest.mark.slow
 

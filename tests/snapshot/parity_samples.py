@@ -20,11 +20,10 @@ from ftrain.snapshot.parity.stripes import (
     BundleChunk,
     Chunk,
     Part,
-    RowChunk,
     Summer,
     Term,
+    lost_parts,
     parity_parts,
-    rebuild,
 )
 from ftrain.snapshot.protocol.placement import chunk_bytes
 
@@ -114,6 +113,11 @@ def encoded(images: Images, parity: int, holder: int) -> ParityReader:
     return reader
 
 
+def plain_chunk(data: bytes | bytearray | memoryview) -> Chunk:
+    """A chunk that has exactly these bytes."""
+    return BundleChunk(Bundle({0: memoryview(data)}, len(data)), 0)
+
+
 def rebuilt(
     images: Images,
     held: Mapping[int, ParityReader],
@@ -122,16 +126,21 @@ def rebuilt(
     summer: Summer,
 ) -> dict[int, bytearray]:
     """The images of a lost node, from what the nodes ``there`` have."""
-    record = held[node].record
+    record = next(iter(held.values())).record
 
-    def open_part(part: Part, count: int) -> Chunk:
+    def open_part(part: Part) -> Chunk:
         assert part.node in there
         if part.row >= 0:
-            return RowChunk(held[part.node].row(part.stripe, part.row)[:count])
+            return plain_chunk(held[part.node].row(part.stripe, part.row))
         bundle = bundle_of(images[part.node], record.chunk_bytes)
         return BundleChunk(bundle, record.group.stripes_of(part.node).index(part.stripe))
 
     room = {image.rank: bytearray(image.nbytes) for image in record.of(node).images}
     bundle = bundle_of(room, record.chunk_bytes)
-    rebuild(record, node, bundle, lambda _: there, open_part, summer)
+    for chunk in filter(bundle.present, range(record.group.data)):
+        parts = lost_parts(record, node, chunk, there)
+        decoded = memoryview(bytearray(bundle.present(chunk)))
+        summer.fill(decoded, [Term(part.factor, open_part(part)) for part in parts if part.factor])
+        for piece in bundle.pieces(chunk, 0, len(decoded)):
+            piece[:], decoded = decoded[: len(piece)], decoded[len(piece) :]
     return room

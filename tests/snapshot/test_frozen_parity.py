@@ -11,7 +11,7 @@ import pytest
 from damage_trials import Answers
 from manager_process import RUN_ID, SMALL, TOPOLOGY, Rank, state
 from parity_group import ParityNodes
-from parity_samples import encoded, record_of_rows
+from parity_samples import encoded, plain_chunk, record_of_rows
 from test_parity_deaths import lose
 
 from ftrain.checkpoint.boxes import Placement
@@ -29,7 +29,7 @@ from ftrain.snapshot.parity.encoder import encode
 from ftrain.snapshot.parity.layout import BLOCK_BYTES
 from ftrain.snapshot.parity.reuse import ReusableBlocks
 from ftrain.snapshot.parity.slots import ParitySlots
-from ftrain.snapshot.parity.stripes import RowChunk, Summer
+from ftrain.snapshot.parity.stripes import Summer
 from ftrain.snapshot.protocol.messages import PARITY
 from ftrain.snapshot.source import Source
 from ftrain.snapshot.store import SlotStore
@@ -122,7 +122,7 @@ class Node(Source):
     def _open(self, request, nbytes, start=0):
         assert not self._ask(request, None).reason
         self.sent_bytes += len(self.answers.data) - DIGEST_BYTES  # which follows each range
-        return RowChunk(memoryview(self.answers.data))
+        return plain_chunk(self.answers.data)
 
     def close(self):
         self.server._pool.shutdown()

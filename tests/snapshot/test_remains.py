@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from damage_trials import ROUND, VERSION, Memory, sealed_image, sections
-from parity_samples import bundle_of, record_of_rows, write_parity
+from parity_samples import rebuilt, record_of_rows, write_parity
 
 from ftrain.checkpoint.formats.header import PAGE_BYTES
 from ftrain.checkpoint.formats.image import ImageReader
@@ -18,7 +18,7 @@ from ftrain.snapshot.node_row import ImageRow, NodeRow
 from ftrain.snapshot.parity.chunks import node_row, own_images, sound_answer
 from ftrain.snapshot.parity.damage import sound_chunks
 from ftrain.snapshot.parity.layout import ParityReader, ParityRecord
-from ftrain.snapshot.parity.stripes import Chunk, RowChunk, Summer
+from ftrain.snapshot.parity.stripes import Summer
 from ftrain.snapshot.parity.survivors import HopelessError, Remains
 from ftrain.snapshot.store import Image, SlotStore
 
@@ -92,20 +92,6 @@ def test_other_images_than_those_that_were_protected_are_not_sound(
     assert sound_chunks(record, images_of(larger))[0] == tuple(range(len(mine[2]) // PAGE_BYTES))
 
 
-class PlainHolder:
-    """What a node holds, without a manager."""
-
-    def __init__(self, reader: ParityReader, images: dict[int, bytearray]) -> None:
-        self.reader, self.images = reader, images
-
-    def chunk(self, _: object, chunk: int, chunk_bytes: int, nbytes: int) -> Chunk:
-        pieces = bundle_of(self.images, chunk_bytes).pieces(chunk, 0, nbytes)
-        return RowChunk(memoryview(b"".join(pieces)))
-
-    def row(self, _: object, stripe: int, row: int, nbytes: int) -> Chunk:
-        return RowChunk(self.reader.row(stripe, row)[:nbytes])
-
-
 def test_stripes_that_a_lost_image_does_not_reach_need_not_be_left() -> None:
     draw = random.Random(2)
     pages = (1, 20, 20, 20)
@@ -120,18 +106,17 @@ def test_stripes_that_a_lost_image_does_not_reach_need_not_be_left() -> None:
         record = record_of_rows(rows, 1, node)
         parity = memoryview(bytearray(record.without_digests().total_bytes))
         write_parity(parity, record, held, summer).seal()
-        holders[node] = PlainHolder(ParityReader(parity), held[node])
+        holders[node] = ParityReader(parity)
     assert record.chunk_bytes > len(held[0][0])  # only the first stripe is needed
 
     def remains() -> Remains:
-        answers = {n: sound_answer(h.reader, images_of(h.images)) for n, h in holders.items()}
+        answers = {n: sound_answer(reader, images_of(held[n])) for n, reader in holders.items()}
         return Remains(Rebuild(ROUND, 0, 9), VERSION, answers)
 
     held[2][2][-1] ^= 1  # in the last of its chunks
     found = remains()
-    room = {0: memoryview(bytearray(len(held[0][0])))}
-    found.rebuild(room, holders.__getitem__, summer)
-    assert room == held[0]
+    there = found.there(record.group.stripes_of(0)[0])
+    assert rebuilt(held, holders, 0, there, summer) == held[0]
     assert found.damage == (
         "rank 2's snapshot: chunk 19 does not match its digest: take another copy",
     )

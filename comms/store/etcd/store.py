@@ -51,8 +51,6 @@ class EtcdStore:
         if found is not None and found.create_revision == number:
             revoke(self._client, found.lease)
 
-    bury = revoke_lease  # its released name
-
     def leader(self, timeout_s: float) -> Leader | None:
         """The current leader, or None."""
         return leader_in(self._client.get(self._options.leader_key, timeout_s)[0])

@@ -31,8 +31,8 @@ from ftrain.recovery.protocol.diagnosis.findings import (
 from ftrain.recovery.protocol.diagnosis.links import LinkFault
 from ftrain.recovery.protocol.diagnosis.retries import Retries, retry_text
 from ftrain.recovery.protocol.diagnosis.wait_graph import Wait, WaitGraph
-from ftrain.recovery.protocol.timeouts import HANG_SHARE as HANG_SHARE
 from ftrain.recovery.protocol.timeouts import (
+    HANG_SHARE,
     LOADING,
     WAIT_MARGIN,
     EndedWaits,

@@ -120,8 +120,6 @@ class Trouble:
         said += [f"node {node} {cause}" for node, cause in telling.nodes]
         return name_some(said, "; ")
 
-    words = describe  # its released name
-
 
 def name_some(items: Sequence[str], separator: str) -> str:
     """Join ``items`` for a message, without making it longer in a larger job."""

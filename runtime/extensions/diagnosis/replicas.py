@@ -53,17 +53,6 @@ class StartedDigest:
     result: Callable[[], ReplicaDigest]
 
 
-def replica_digest(
-    models: Mapping[str, torch.nn.Module], rank: int, world_size: int, step: int
-) -> ReplicaDigest | None:
-    """Return the digest of :func:`start_replica_digest`, after waiting for the GPU."""
-    started = start_replica_digest(models, rank, world_size, step)
-    if started is None:
-        return None
-    started.arrived.synchronize()
-    return started.result()
-
-
 def start_replica_digest(
     models: Mapping[str, torch.nn.Module],
     rank: int,

@@ -76,8 +76,6 @@ class Formation:
         except RuntimeError as error:
             raise _store_lost(error) from None
 
-    first_word = first_value  # the method's name in earlier releases
-
     def count(self, key: str, add: int = 0) -> int:
         """Add to the counter ``key``, which the group's ranks share, and return its new value."""
         if self._store is None:

@@ -36,8 +36,7 @@ from ftrain.comms.fleet.protocol.ring.ring import Kind
 from ftrain.comms.fleet.ring.arithmetic import Arithmetic, Reduction
 from ftrain.comms.fleet.ring.work import Work
 from ftrain.comms.fleet.settings import FleetSettings
-from ftrain.runtime.extensions.replicas.connection import FleetConnection
-from ftrain.runtime.extensions.replicas.connection import FleetPlace as FleetPlace
+from ftrain.runtime.extensions.replicas.connection import FleetConnection, FleetPlace
 from ftrain.runtime.extensions.replicas.gradients import Gathering, Gradients
 from ftrain.runtime.extensions.replicas.healing import Healing
 from ftrain.runtime.step.batch import Batch, BatchPolicy, Outcome

@@ -21,7 +21,8 @@ from ftrain.comms.fleet.access import run_of
 from ftrain.comms.fleet.protocol.messages import MatchingSettings
 from ftrain.comms.transport.addresses import format_address
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace, parameters_of
+from ftrain.runtime.extensions.replicas.connection import FleetPlace
+from ftrain.runtime.extensions.replicas.member import FleetMember, parameters_of
 from ftrain.runtime.state.optimizers.rates import rates_of
 from ftrain.runtime.step.batch import Batch
 

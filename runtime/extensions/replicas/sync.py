@@ -12,8 +12,9 @@ import torch
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import PeerLostError, RunEndedError, SessionError
 from ftrain.runtime.extensions.replicas.adoption import GroupHistory
+from ftrain.runtime.extensions.replicas.connection import FleetPlace
 from ftrain.runtime.extensions.replicas.gradients import sparse_gradient_error
-from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace, parameters_of
+from ftrain.runtime.extensions.replicas.member import FleetMember, parameters_of
 from ftrain.runtime.extensions.replicas.place import fleet_member
 from ftrain.runtime.step.strategy import ReplicaStrategy, StopRequested, StrategyContext
 

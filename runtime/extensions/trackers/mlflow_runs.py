@@ -165,7 +165,3 @@ def _reopen(history: History, client: Any, run_id: str, experiment_id: Any) -> A
         history.say(f"MLflow starts a new run, because run {run_id} can't be reopened: {outcome}")
         return None
     return outcome
-
-
-def wrap_trainer(module: ModuleType) -> None:
-    """Does nothing: Trainer keeps its asynchronous logging.  The name is part of a release."""

@@ -41,8 +41,6 @@ from ftrain.runtime.state.schedules.hyperparameters import Hyperparameters, grou
 from ftrain.runtime.state.tensors.sharding import Holding, key_of
 from ftrain.runtime.state.training_state import StateLayout, TrainingState, named
 
-__all__ = ["EngineState", "optimizer_types", "state_type"]
-
 
 def state_type(
     models: Mapping[str, torch.nn.Module], optimizers: Mapping[str, Any], replicas: str | None

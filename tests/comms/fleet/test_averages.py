@@ -13,7 +13,8 @@ from fleet_samples import SECRET, Coordinator
 from torch.utils.checkpoint import checkpoint
 
 from ftrain.comms.errors import FleetLeftError, SessionError
-from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace
+from ftrain.runtime.extensions.replicas.connection import FleetPlace
+from ftrain.runtime.extensions.replicas.member import FleetMember
 from ftrain.runtime.step.batch import Batch, BatchPolicy
 
 Script = Callable[[int, FleetMember, Any, Any], object]

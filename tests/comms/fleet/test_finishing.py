@@ -16,7 +16,8 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import RunEndedError
 from ftrain.comms.fleet.settings import FleetSettings
 from ftrain.runtime.extensions.replicas import member as members_of_a_fleet
-from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace
+from ftrain.runtime.extensions.replicas.connection import FleetPlace
+from ftrain.runtime.extensions.replicas.member import FleetMember
 
 
 class Group:

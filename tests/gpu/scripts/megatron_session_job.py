@@ -32,7 +32,7 @@ from megatron_stand_ins import te
 
 import ftrain
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
-from ftrain.runtime.extensions.diagnosis.replicas import replica_digest
+from ftrain.runtime.extensions.diagnosis.replicas import start_replica_digest
 from ftrain.runtime.integrations.megatron.state import MegatronState
 from ftrain.runtime.session import driven
 
@@ -122,7 +122,10 @@ def protected(name, steps, objects, **further):
     config = [f"launch.run_dir={name}"]
     with ftrain.Session(**objects, total_steps=steps, config=config, **further) as session:
         first, found = session.step, train((step for step, _ in session.steps()), **objects)
-        compared = replica_digest(driven(session).run.training.models, RANK, 2, steps)
+        started = start_replica_digest(driven(session).run.training.models, RANK, 2, steps)
+        if started is not None:
+            started.arrived.synchronize()
+        compared = started and started.result()
     return {"first": first, "found": found, "digest": compared and compared.digest}
 
 

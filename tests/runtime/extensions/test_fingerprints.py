@@ -17,7 +17,7 @@ from ftrain.comms.monitoring.fingerprints import (
 )
 from ftrain.comms.monitoring.telemetry import TelemetryPage
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.extensions.checks.restart.digests import batch_digest
+from ftrain.runtime.state.values.digests import batch_digest
 
 
 @dataclass

@@ -11,7 +11,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from ftrain.comms.errors import PeerLostError
 from ftrain.runtime.extensions.replicas.buckets import Bucket, make_buckets
-from ftrain.runtime.extensions.replicas.member import FleetMember, FleetPlace
+from ftrain.runtime.extensions.replicas.connection import FleetPlace
+from ftrain.runtime.extensions.replicas.member import FleetMember
 from ftrain.runtime.extensions.replicas.place import matching_settings_of
 from ftrain.runtime.state.data.loader_position import LoaderPosition
 from ftrain.runtime.step.batch import Batch

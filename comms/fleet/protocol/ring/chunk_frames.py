@@ -71,7 +71,7 @@ _CHUNK = FrameKind.CHUNK
 class Head(NamedTuple):
     """A frame's header, without its sequence number and tag. The module explains the fields."""
 
-    word: FrameKind  # the frame's kind, under its released name
+    word: FrameKind  # the frame's kind
     op: OpId = _NO_OPERATION
     part: int = 0
     number: int = 0  # a chunk's index in its segment, or a barrier's count of ranks

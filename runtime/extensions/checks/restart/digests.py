@@ -12,7 +12,6 @@ import xxhash
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment
 from ftrain.comms.monitoring.fingerprints import SAMPLE_SMALL_BYTES_MAX, StateSample
-from ftrain.runtime.state.values.digests import batch_digest as batch_digest
 
 WORD_BYTES = 8
 _WORDS_MAX = 4096  # of a snapshot, unless it has so many tensors that each gets the minimum
