@@ -3,7 +3,7 @@
 import ssl
 import subprocess
 from contextlib import closing
-from urllib.parse import parse_qs, urlsplit
+from urllib.parse import parse_qs, unquote, urlsplit
 
 import pytest
 from mock_store import mock_store
@@ -130,7 +130,8 @@ def test_a_private_authority_without_a_key_usage(tmp_path):
 @pytest.mark.parametrize("prefix", ["run", "a%20b/lr=1e-3,%C3%A4+%25%23~[x]"])
 def test_what_pyarrow_has_stored_is_read(conditional_s3, prefix):
     uri = conditional_s3.uri(f"bucket/{prefix}")
-    filesystem, root = FileSystem.from_uri(f"{uri}&region=us-east-1")
+    filesystem, _ = FileSystem.from_uri(conditional_s3.uri("bucket") + "&region=us-east-1")
+    root = f"bucket/{unquote(prefix)}"
     for name, content in (("1/5/rank0.seg", b"x"), ("1/6/rank0.seg", b"y"), ("1/6.pin", b"")):
         with filesystem.open_output_stream(f"{root}/{name}") as stream:
             stream.write(content)
