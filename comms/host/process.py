@@ -16,7 +16,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-import ftrain
 from ftrain.comms.errors import LocalProtocolError
 from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers, read_bytes, read_text
 
@@ -245,7 +244,7 @@ def oom_kills_all(root: Path = Path("/")) -> bool:
 def python_command() -> list[str]:
     """The interpreter, keeping the user's directory off the module path (a ``queue.py`` there must
     not shadow the standard library's), unless that is where ftrain itself is run from."""
-    root = Path(ftrain.__file__).resolve().parent.parent
+    root = Path(__file__).parents[2].resolve().parent  # contains the package ftrain
     first = Path(sys.path[0] or ".").resolve()
     return [sys.executable] if first == root else [sys.executable, "-P"]
 

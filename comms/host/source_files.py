@@ -9,14 +9,12 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
-import ftrain
-
 FileStamp = tuple[bytes, int, int]  # path, modification time, size
 
 _LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
 _LIBRARY_ROOTS = (
     os.path.join(sysconfig.get_path("stdlib"), ""),
-    os.path.join(os.path.dirname(ftrain.__file__), ""),
+    os.path.join(Path(__file__).parents[2], ""),  # the package ftrain
     "<frozen",
 )
 

@@ -11,7 +11,7 @@ import graphlib
 import itertools
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path, PurePosixPath
@@ -644,24 +644,43 @@ def prefixes(module):
     return itertools.accumulate(module.split("."), "{}.{}".format)
 
 
-def import_cycle(modules: list[Source]) -> list[str]:
-    """A cycle among the files and subfolders of any folder.  Imports in functions count too."""
-    named = {
-        "ftrain." + one.path.removesuffix(".py").removesuffix("/__init__").replace("/", "."): one
-        for one in modules
-    }
-    graph = {}
+def imports_among(modules: list[Source]) -> Iterator[tuple[str, str]]:
+    """Pairs of a module and one that it imports, also in a function or only for type checks."""
+    paths = (f"ftrain/{one.path.removeprefix('ftrain/')}" for one in modules)
+    dotted = (one.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for one in paths)
+    named = dict(zip(dotted, modules, strict=True))
     for module, source in named.items():
         names = (name if name in named else name.rpartition(".")[0] for _, name in source.imports())
-        for name in set(names) & named.keys():
-            pairs = zip(prefixes(module), prefixes(name), strict=False)
-            if siblings := next(((a, b) for a, b in pairs if a != b), None):
-                graph.setdefault(siblings[0], set()).add(siblings[1])
+        yield from ((module, name) for name in set(names) & named.keys() - {module})
+
+
+def cycle_in(edges: Iterable[tuple[str, str]]) -> list[str]:
+    sorter = graphlib.TopologicalSorter()
+    for importer, imported in edges:
+        sorter.add(importer, imported)
     try:
-        graphlib.TopologicalSorter(graph).prepare()
+        sorter.prepare()
     except graphlib.CycleError as error:
         return error.args[1]
     return []
+
+
+def import_cycle(modules: list[Source]) -> list[str]:
+    """A cycle among the files and subfolders of any folder."""
+    siblings = []
+    for module, name in imports_among(modules):
+        pairs = zip(prefixes(module), prefixes(name), strict=False)
+        siblings += [(a, b) for a, b in pairs if a != b][:1]
+    return cycle_in(siblings)
+
+
+def test_no_module_imports_itself_through_others() -> None:
+    """Across packages, and through an ``__init__.py``, which the checks of folders don't see."""
+    modules = [one for one in sources() if one.is_package_code or one.folder == "ftrain"]
+    assert cycle_in(imports_among(modules)) == []
+    others = [one for one in modules if one.path != "comms/errors.py"]
+    planted = Source("comms/errors.py", "def f():\n    import ftrain")
+    assert "ftrain" in cycle_in(imports_among([*others, planted]))
 
 
 def test_imports_in_the_runtime_go_one_way() -> None:
