@@ -27,7 +27,7 @@ Signatures and docstrings of the public Python API. New users start with the
 
 ## What is public
 
-Later releases keep these working:
+The next release keeps these working, or [Upgrading](upgrading.md) has the step to take:
 
 - The names on this page, at these import paths, with the arguments, methods and attributes that it
   describes, except for those that it calls internal.
@@ -36,8 +36,8 @@ Later releases keep these working:
 - The documented files and event fields of the [run directory](run_directory.md), the
   [checkpoint format](checkpoint_format.md) and the [metrics](metrics.md).
 
-All other modules, such as those under `ftrain.runtime` and `ftrain.comms`, are internal, and what
-is added to them may change in any release. Their import paths of 0.4.0 and earlier keep working.
+All other modules, such as those under `ftrain.runtime` and `ftrain.comms`, are internal, and may
+change in any release. What a release has stored opens in every later one.
 """
 
 EXPORTS = [name for name in ftrain.__all__ if not name.startswith("_")]

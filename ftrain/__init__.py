@@ -71,7 +71,7 @@ __all__ = [
     "keep",
     "replica_group",
 ]
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 # The exports that are imported at their first use, and their modules in ftrain.runtime.
 _LAZY = {

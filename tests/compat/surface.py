@@ -1,11 +1,11 @@
 """Describes the public surface of the importable ftrain.
 
-``releases/COMMIT/surface.json`` is this script's output for that commit::
+``surface.json`` in the newest folder of ``releases/`` is this script's output for that commit::
 
-    PYTHONPATH=CHECKOUT_OF_A_RELEASE python tests/compat/surface.py > surface.json
+    PYTHONPATH=CHECKOUT_OF_A_RELEASE python tests/compat/surface.py FOLDER
 
-Only what docs/reference/api.md calls public is pinned. The releases up to 0.4.0 also have the
-section "modules", with every internal class and function, and those pins stay.
+It has only what the manual of that checkout promises, under the manual's names. The script also
+writes ``join_request.hex``, which stays when the next release's surface replaces this one.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import io
 import json
 import pkgutil
 import re
+import sys
 from pathlib import Path
 
 import msgspec
@@ -26,20 +27,22 @@ import yaml
 import ftrain
 from ftrain.comms import wire
 from ftrain.comms.job import JobSpec
-from ftrain.configs.schema import FaultConfig, FtrainConfig, LaunchConfig
+from ftrain.configs.schema import FaultConfig, FtrainConfig, LaunchConfig, public_name
 from ftrain.launch.cli import main
 from ftrain.launch.common.run_files.events import EVENT_TYPES, FaultRecord, StepRecord
 from ftrain.launch.common.validation.joining import join_request
 from ftrain.recovery.injection.faults import CATALOGUE
 
 ROOT = Path(ftrain.__file__).parent
-API_PAGE = ROOT.parent / "docs/reference/api.md"
+REFERENCE = ROOT.parent / "docs/reference"
+API_PAGE = REFERENCE / "api.md"
+EVENT_PAGES = ("run_directory.md", "diagnosis.md", "numerics.md", "reports.md", "faults.md")
 PUBLIC_MODULES = tuple(
     f"ftrain{suffix}" for suffix in ("", ".adapters", ".dcp", ".deepspeed", ".fleet", ".testing")
 )
 CHECKPOINT_COMMANDS = ("list", "show", "verify", "export", "import", "prune", "rollback")
 COMMANDS = ("launch", "status", "inject", "report", "doctor", "verify", "explore", "diagnose")
-COMMANDS += ("init", "selftest", "notify", "check-site")
+COMMANDS += ("init", "selftest", "notify", "check-site", "save", "stop", "clear-host")
 COMMANDS += tuple(f"checkpoints {name}" for name in CHECKPOINT_COMMANDS)
 
 
@@ -102,7 +105,7 @@ def flatten(config):
     found = {}
     for group, values in json.loads(json.dumps(dataclasses.asdict(config))).items():
         if isinstance(values, dict):
-            found |= {f"{group}.{key}": value for key, value in values.items()}
+            found |= {public_name(f"{group}.{key}"): value for key, value in values.items()}
         else:
             found[group] = values
     return found
@@ -111,6 +114,8 @@ def flatten(config):
 def part_for(choice, printed):
     """The group that a choice fills.  A preset sets keys of any group."""
     tree = yaml.safe_load(printed)
+    for fault in tree["faults"]["schedule"]:
+        fault["kind"] = public_name(fault["kind"])
     group = choice.split("=")[0]
     if group != "preset":
         return tree[group]
@@ -156,6 +161,39 @@ def events():
     }
 
 
+def documented_events():
+    """As :func:`events`, without the kinds and fields whose names the manual does not have."""
+    pages = "".join((REFERENCE / name).read_text() for name in EVENT_PAGES)
+    words = set(re.findall(r"\w+", " ".join(re.findall(r"`([^`\n]+)`", pages))))
+
+    def is_documented(field):
+        return words.issuperset(re.findall(r"[a-z]\w*", field.partition(":")[0]))
+
+    return {
+        kind: " ".join(filter(is_documented, fields.split()))
+        for kind, fields in events().items()
+        if kind in words | {"step"}
+    }
+
+
+def listed(page, heading):
+    """The names in the first column of the tables from a heading to the next one of its level."""
+    section = (REFERENCE / page).read_text().partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    cells = re.findall(r"^\| (\d+|`[^|]+) \|", section, re.MULTILINE)
+    assert cells, (page, heading)
+    return sorted({name for cell in cells for name in re.findall(r"`([^`]+)`", cell) or [cell]})
+
+
+def tables():
+    """What only the manual lists.  Other tests compare those tables with the code."""
+    metrics = re.findall(r"^\| `(ftrain_\w+)", (REFERENCE / "metrics.md").read_text(), re.MULTILINE)
+    return {
+        "exit codes": " ".join(listed("cli.md", "Exit codes")),
+        "variables": " ".join(listed("cli.md", "Environment variables")),
+        "metrics": " ".join(metrics),
+    }
+
+
 def join_message():
     """In hexadecimal, the message with which a host asks to join a job."""
     launch = LaunchConfig(nnodes=2, node_rank=1, host="127.0.0.1")
@@ -194,12 +232,13 @@ def describe():
         "choices": choices,
         "chosen": {choice: changed_by(choice) for choice in choices},
         "errors": error_types(),
-        "faults": {kind: spec.target.value for kind, spec in CATALOGUE.items()},
+        "faults": {public_name(kind): spec.target.value for kind, spec in CATALOGUE.items()},
         "fault_keys": flatten(FaultConfig(kind="")),
-        "events": events(),
-        "join_request": join_message(),
+        "events": documented_events(),
+        "tables": tables(),
     }
 
 
 if __name__ == "__main__":
-    print(json.dumps(describe(), indent=1))
+    Path(sys.argv[1], "surface.json").write_text(json.dumps(describe(), indent=1) + "\n")
+    Path(sys.argv[1], "join_request.hex").write_text(join_message() + "\n")

@@ -1,4 +1,4 @@
-"""Programs and command lines written for a release keep working."""
+"""Programs and command lines that follow the manual of the last release keep working."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pkgutil
 
 import pytest
 import surface
+from locations import ROOT
 from store_run import RELEASES
 
 import ftrain
@@ -20,9 +21,20 @@ from ftrain.configs.schema import FtrainConfig, LaunchConfig
 from ftrain.launch.coordinator.host_registry import HostRegistry
 from ftrain.recovery.injection.faults import CATALOGUE, parse_fault
 
-SURFACES = {
-    p.parent.name: json.loads(p.read_text()) for p in sorted(RELEASES.glob("*/surface.json"))
+(PINS,) = RELEASES.glob("*/surface.json")
+RELEASED = json.loads(PINS.read_text())
+# What the pinned release documents, and was removed on purpose. Empty it when you pin the next one.
+REMOVED = {
+    "keys": (
+        "seed",
+        "checkpoint.durable_every_s",
+        "checkpoint.durable_every_steps",
+        "fleet.patience_s",
+        "fleet.ways",
+    ),
+    "faults": ("smp", "worker_server"),
 }
+VERSIONS = "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"
 # The first bytes that both builds of 0.1.0 send on a connection.
 GREETING = bytes.fromhex(
     "66747261696e03000134000000000000000000000000000000000000000000000000000000000000"
@@ -30,15 +42,8 @@ GREETING = bytes.fromhex(
 )
 
 
-def each_release(section):
-    """Run a test with that section of each release's surface; the oldest lacks some sections."""
-    found = {name: one[section] for name, one in SURFACES.items() if section in one}
-    assert found, section
-    return pytest.mark.parametrize("released", found.values(), ids=found)
-
-
-def in_any_release(section):
-    return sorted({key for one in SURFACES.values() for key in one[section]})
+def kept(section, removed):
+    return {name: pin for name, pin in RELEASED[section].items() if name not in REMOVED[removed]}
 
 
 def includes(today, released):
@@ -50,21 +55,24 @@ def includes(today, released):
     return today == released
 
 
-@each_release("exports")
-def test_packages_export_the_released_names(released):
-    for module, names in released.items():
+@pytest.mark.parametrize("name", [name for names in REMOVED.values() for name in names])
+def test_each_removed_name_has_a_step_for_upgrading(name):
+    page = (ROOT / "docs/reference/upgrading.md").read_text()
+    steps = page.partition(f"\n### From {VERSIONS[-1]} or earlier\n")[2].partition("\n#")[0]
+    assert f"`{name}`" in steps
+
+
+def test_packages_export_the_released_names():
+    for module, names in RELEASED["exports"].items():
         imported = importlib.import_module(module)
         assert not [name for name in names.split() if not hasattr(imported, name)], module
         assert set(names.split()) <= set(getattr(imported, "__all__", names.split())), module
 
 
-@each_release("signatures")
-def test_documented_calls_take_the_released_arguments(released):
-    for name, parameters in released.items():
+def test_documented_calls_take_the_released_arguments():
+    for name, parameters in RELEASED["signatures"].items():
         old = parameters.split()
-        # The releases up to 0.4.0 pinned these names without the package.
-        full_name = name if name.startswith("ftrain") else f"ftrain.{name}"
-        new = surface.parameters(pkgutil.resolve_name(full_name)).split()
+        new = surface.parameters(pkgutil.resolve_name(name)).split()
         positional = [p.rstrip("=") for p in old if p[0] not in ".*"]
         assert [p.rstrip("=") for p in new[: len(positional)]] == positional, name
         assert all(p in new or f"{p}=" in new for p in old), name
@@ -78,70 +86,60 @@ def test_the_next_release_pins_the_api_page_and_no_internal_name():
     exceptions = {f"ftrain:{name}" for name in pins["errors"]}
     on_the_page = {name for name in surface.documented() if "." not in name.partition(":")[2]}
     assert exported == on_the_page | exceptions | {"ftrain:__version__"}
-    assert "modules" not in pins
+    assert pins.keys() >= RELEASED.keys()
     assert {name.partition(":")[0] for name in pins["signatures"]} == set(surface.PUBLIC_MODULES)
     assert pins["signatures"]["ftrain.fleet:Fleet.leave"] == "self timeout_s="
     assert "ftrain:Session.__init__" in pins["signatures"]
-    # The checks of this file can read such pins.
-    test_documented_calls_take_the_released_arguments(pins["signatures"])
-    test_packages_export_the_released_names(pins["exports"])
 
 
-@pytest.mark.parametrize("command", in_any_release("flags"))
+@pytest.mark.parametrize("command", RELEASED["flags"])
 def test_flags(command):
-    released = {f for one in SURFACES.values() for f in one["flags"].get(command, "").split()}
-    assert released <= set(surface.flags(command))
+    assert set(RELEASED["flags"][command].split()) <= set(surface.flags(command))
+
+
+@pytest.mark.parametrize("table", RELEASED["tables"])
+def test_the_manual_still_lists(table):
+    assert set(RELEASED["tables"][table].split()) <= set(surface.tables()[table].split())
 
 
 @pytest.mark.slow
-@each_release("config")
-def test_config_keys_keep_their_defaults_and_can_be_set(released):
+def test_config_keys_keep_their_defaults_and_can_be_set():
+    released = kept("config", "keys")
     overrides = [f"{key}={json.dumps(value)}" for key, value in released.items()]
-    intervals = {"snapshot.every_steps", "snapshot.parity_lag_max", "detection.digest_every_steps"}
-    chosen = {*intervals, "checkpoint.durable_every_s", "snapshot.overhead_max"}
-    for key, effective in {
-        "checkpoint.remote_every_s": resolve([]).checkpoint.upload_every_s,
-        "checkpoint.remote_streams": resolve([]).checkpoint.copy_streams,
-        "snapshot.scrub_every_s": resolve([]).snapshot.scrub_s,
-    }.items():
-        chosen.add(key)
-        assert effective == SURFACES["be85a73c"]["config"][key]
-        assert released.get(key) in (effective, None)  # None since 0.6.0
-    measured = dict.fromkeys(chosen & released.keys())
-    assert resolve([]).snapshot.budget == SURFACES["f7c14eb"]["config"]["snapshot.overhead_max"]
-    every_s = SURFACES["b39c49d"]["config"]["checkpoint.durable_every_s"]
-    assert resolve([]).checkpoint.every_s == every_s
-    assert released["checkpoint.durable_every_s"] in (every_s, None)  # None since 0.3.0
-    # In every release that has these keys, max_restarts on the command line decides their defaults.
+    # max_restarts on the command line decides the defaults of these.
     implied = {"launch.start_over": "continue", "launch.outage_restarts": 0}
-    implied = {key: value for key, value in implied.items() if key in released}
-    for given, expected in (([], released | measured), (overrides, released | implied)):
+    for given, expected in (([], released), (overrides, released | implied)):
         today = surface.flatten(resolve(given))
         assert {key: today[key] for key in released} == expected
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("choice", in_any_release("choices"))
+def test_keys_whose_default_is_null_keep_their_documented_values():
+    config = resolve([])
+    assert (config.checkpoint.every_s, config.checkpoint.upload_every_s) == (300, 1800)
+    assert config.checkpoint.copy_streams == 4
+    assert (config.snapshot.budget, config.snapshot.scrub_s) == (0.03, 60)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("choice", RELEASED["choices"])
 def test_config_group_choices_set_the_released_values(choice):
-    today = surface.chosen(choice)
-    for one in SURFACES.values():
-        assert includes(today, one.get("chosen", {}).get(choice, {}))
+    assert includes(surface.chosen(choice), RELEASED["chosen"][choice])
 
 
-@each_release("faults")
-def test_fault_kinds_keep_their_targets(released):
+def test_fault_kinds_keep_their_targets():
+    released = kept("faults", "faults")
     assert {kind: CATALOGUE[parse_fault([kind]).kind].target.value for kind in released} == released
 
 
-@each_release("fault_keys")
-def test_fault_keys_keep_their_defaults(released):
-    assert includes(surface.flatten(parse_fault(["sigkill"])), released | {"kind": "sigkill"})
+def test_fault_keys_keep_their_defaults():
+    today = surface.flatten(parse_fault(["sigkill"]))
+    assert includes(today, RELEASED["fault_keys"] | {"kind": "sigkill"})
 
 
-@each_release("events")
-def test_events_keep_their_fields_and_types(released):
+def test_events_keep_their_fields_and_types():
     today = surface.events()
-    for kind, fields in released.items():
+    for kind, fields in RELEASED["events"].items():
         assert set(fields.split()) <= set(today[kind].split()), kind
 
 
@@ -162,21 +160,22 @@ def test_a_released_host_is_refused_before_it_sends_a_message():
     assert "install the same ftrain on every node" in str(client.error)
 
 
-@each_release("join_request")
-def test_a_join_request_of_another_version_is_refused_with_both_versions(released):
+@pytest.mark.parametrize(
+    "path", sorted(RELEASES.glob("*/join_request.hex")), ids=lambda path: path.parent.name
+)
+def test_a_join_request_of_another_version_is_refused_with_both_versions(path):
+    released = path.read_text()
     request = wire.decode(bytes.fromhex(released))
     hosts = HostRegistry(surface.job_with(FtrainConfig(launch=LaunchConfig(nnodes=2))))
-    versions = "0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"
-    (version,) = [one for one in versions if one.encode().hex() in released]
+    (version,) = [one for one in VERSIONS if one.encode().hex() in released]
     assert asyncio.run(hosts.admit(request, channel=None)) == (
         f"node 1 runs ftrain {version}, but the host of the coordinator runs {ftrain.__version__}:"
         " install the same version on every host"
     )
 
 
-@each_release("errors")
-def test_errors_keep_their_exit_codes_and_base_classes(released):
-    for name, description in released.items():
+def test_errors_keep_their_exit_codes_and_base_classes():
+    for name, description in RELEASED["errors"].items():
         code, *bases = description.split()
         kind = getattr(errors, name)
         assert kind.exit_code == int(code), name
