@@ -20,7 +20,6 @@ from ftrain.comms.environment import RankEnvironment, rank_environment
 from ftrain.comms.errors import SessionError
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
-from ftrain.configs.parser.installation import require_hydra
 from ftrain.runtime.adapters import adapters, first
 from ftrain.runtime.base.failures import recorded
 from ftrain.runtime.base.patching.catalog import check
@@ -682,7 +681,6 @@ def environment_with(config: Any) -> RankEnvironment:
     """This rank's environment, with the settings of ``Session(config=)``."""
     if config is None:
         return rank_environment()
-    require_hydra()
     from ftrain.configs.parser.session_config import configured  # OmegaConf is slow to import
 
     return configured(rank_environment(), config, note)

@@ -16,7 +16,6 @@ Reading and merging:
 - ``yaml_file.py``: reads one file, and remembers the line of every key.
 - ``repository.py``: serves the user's files and the built-in ones to Hydra.
 - ``compose.py``: merges files and overrides into one tree, and resolves interpolations.
-- ``installation.py``: explains a Hydra that can't be imported.
 
 Keys and values:
 

@@ -16,7 +16,6 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from hydra import version
 from hydra._internal.config_repository import ConfigRepository
 from hydra._internal.config_search_path_impl import ConfigSearchPathImpl
 from hydra._internal.defaults_list import create_defaults_list
@@ -38,7 +37,6 @@ INCLUDES_MAX = 200
 
 # Configs without a file: the root, the groups that no file lists, and Session's mapping.
 _ROOT, _UNLISTED, _MAPPING = "_root_", "_unlisted_", "_mapping_"
-_HAS_COMPATIBILITY_MODES = hasattr(version, "base_at_least")  # Hydra 1.3; 1.4 warns in setbase()
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,9 +156,6 @@ class Repository(ConfigRepository):
     # ---- details
 
     def _ordered(self, overrides: Sequence[str]) -> list[tuple[str, Layer]]:
-        scripts_version = version.getbase()
-        if _HAS_COMPATIBILITY_MODES:
-            version.setbase("1.3")
         try:
             parsed = OverridesParser.create().parse_overrides(list(overrides))
             found = create_defaults_list(
@@ -173,8 +168,6 @@ class Repository(ConfigRepository):
             raise ConfigError(self._mention(group, name) + self.no_choice(group, name)) from None
         except (HydraException, OmegaConfBaseException, ValueError) as error:
             raise ConfigError(self._explain(" ".join(str(error).split()))) from None
-        finally:
-            version.VersionBase.instance().version_base = scripts_version
         return [
             (path, Layer(self._documents[path], default.package or ""))
             for default in found.defaults

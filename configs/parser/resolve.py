@@ -23,7 +23,6 @@ from ftrain.comms.errors import ConfigError, UsageError
 from ftrain.comms.files.paths import require_expanded, require_local_path
 from ftrain.comms.transport.addresses import WILDCARDS, split_host
 from ftrain.configs.parser.aliases import stored_key, with_public_keys
-from ftrain.configs.parser.installation import require_hydra
 from ftrain.configs.parser.keys import group_types, join_key, known_keys, nearest, walk
 from ftrain.configs.parser.keys import groups as groups
 from ftrain.configs.parser.keys import is_override as is_override
@@ -64,7 +63,6 @@ def resolve(
     Raises :class:`ConfigError` naming the key, the place, what is allowed and the nearest right
     key or choice; credentials in a URI are not shown.
     """
-    require_hydra()
     from ftrain.configs.parser.compose import compose
 
     origins: dict[str, str] = {}

@@ -23,7 +23,6 @@ from ftrain.comms.host.numa import memory_nodes
 from ftrain.comms.host.process import become_subreaper, oom_kills_all
 from ftrain.comms.host.process_handle import ProcessHandle
 from ftrain.comms.host.syscalls import memfd_create
-from ftrain.configs.parser.installation import require_hydra
 from ftrain.launch.common.validation.rocm import rocm_warning
 from ftrain.launch.common.validation.script import check_script
 from ftrain.runtime.base.patching.catalog import TESTED
@@ -59,7 +58,7 @@ def show_doctor(script: str | None = None) -> int:
     Raises :class:`UsageError` for a script that can't be compiled.
     """
     path = "" if script is None else check_script(script, module=False).path
-    findings = [*_versions(), *_hydra(), *_torch(Path(path).read_bytes() if path else b"")]
+    findings = [*_versions(), *_torch(Path(path).read_bytes() if path else b"")]
     findings += [*_erasure_code(), *_kernel(), *_resources()]
     if path:
         findings += _script_findings(path)
@@ -87,13 +86,6 @@ def _versions() -> Iterator[Finding]:
             yield Finding("missing", package, f"not installed: pip install {package}")
     if warning := rocm_warning():
         yield Finding("note", "ROCm", warning)
-
-
-def _hydra() -> Iterator[Finding]:
-    try:
-        require_hydra()
-    except UsageError as error:
-        yield Finding("missing", "Hydra runs", str(error))
 
 
 def _erasure_code() -> Iterator[Finding]:

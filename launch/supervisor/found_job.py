@@ -80,7 +80,7 @@ def enter_job(job: FoundJob, request: LaunchRequest, config: FtrainConfig) -> La
     prefix = command_prefix(job.directory, environment)
     absolute: list[str] = []  # ftrain's own paths, which the job's directory must not change
     if job.directory != os.getcwd():
-        from ftrain.configs.parser.compose import override_text  # resolve() has checked Hydra
+        from ftrain.configs.parser.compose import override_text  # Hydra is slow to import
 
         launch = config.launch
         paths = {"launch.run_dir": launch.run_dir, "launch.log_dir": launch.log_dir}

@@ -17,7 +17,6 @@ from typing import Any, NoReturn
 
 from ftrain.comms.environment import VERIFY_VARIABLE, TypedCommand, inherited_environment
 from ftrain.comms.errors import UsageError
-from ftrain.configs.parser.installation import require_hydra
 from ftrain.configs.parser.keys import groups, is_override
 from ftrain.configs.parser.sources import UserConfig, locate
 from ftrain.configs.parser.values import escaped
@@ -463,7 +462,6 @@ def _own_options(found: argparse.Namespace) -> dict[str, Given]:
 
 def _literal(text: str) -> str:
     """An override's value that keeps its quotes, and that is not interpolated."""
-    require_hydra()
     from ftrain.configs.parser.compose import override_text
 
     return override_text(escaped(text))

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 
 from ftrain.comms.errors import UsageError
 from ftrain.comms.host.process import STOP_SIGNALS
-from ftrain.configs.parser.installation import require_hydra
 from ftrain.configs.parser.option_values import (
     ETCD_PORT,
     RANK_WORDS,
@@ -240,7 +239,6 @@ def _ranks(ranks: Given) -> int:
 
 def _filter_list(text: str) -> str:
     """torchrun's list, in which two commas stand for one, as the value of an override."""
-    require_hydra()
     from ftrain.configs.parser.compose import override_text
 
     return override_text(escaped(split_filters(text)))

@@ -57,8 +57,7 @@ def test_composition_equals_that_of_plain_hydra(overrides, tmp_path, monkeypatch
         "experiment/long.yaml",
         "# @package _global_\ndefaults: [override /checkpoint: rare, override /site: big]\nseed: 4",
     )
-    base = {"version_base": "1.3"} if hydra.__version__.startswith("1.3") else {}
-    with hydra.initialize_config_dir(str(tmp_path / "conf"), **base):
+    with hydra.initialize_config_dir(str(tmp_path / "conf")):
         tree = OmegaConf.to_container(hydra.compose("config", overrides.split()), resolve=True)
     assert load(f"--config-dir conf {overrides}") == msgspec.convert(tree, FtrainConfig)
 

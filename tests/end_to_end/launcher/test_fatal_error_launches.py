@@ -10,10 +10,8 @@ import os, sys, traceback
 def train():
     raise ValueError("bad shape")
 """
-HYDRA = f"""{BUG}import argparse, hydra
-# Python 3.14 refuses one of the help texts of Hydra 1.3's command line.
-argparse.ArgumentParser._check_help = lambda *_: None
-hydra.main(version_base=None)(lambda _: train())()"""
+HYDRA = f"""{BUG}import hydra
+hydra.main()(lambda _: train())()"""
 CATCH = BUG + "try:\n    train()\nexcept ValueError:\n    "
 TYPER = BUG + "import typer\ntyper.run(train)"
 TYPER_EXIT = (

@@ -105,10 +105,7 @@ def test_a_hydra_sweep_is_refused_once(tmp_path):
     body = """
 import hydra
 sys.argv += ["-m", "+lr=1,2"]
-import argparse
-# Python 3.14 refuses one of the help texts of Hydra 1.3's command line.
-argparse.ArgumentParser._check_help = lambda *_: None
-@hydra.main(version_base=None)
+@hydra.main()
 def main(config):
     build()
     for _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=3).steps(): train()

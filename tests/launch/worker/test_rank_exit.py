@@ -79,9 +79,7 @@ WRAPPERS = {
     "exit": "try: main()\nexcept Exception: sys.exit(1)",
     "from": "try: main()\nexcept Exception as e: raise KeyError('x') from e",
     "group": "try: main()\nexcept Exception as e: kept = e\nraise ExceptionGroup('x', [kept])",
-    # Python 3.14 refuses one of the help texts of Hydra 1.3's command line.
-    "hydra": "import argparse, hydra\nargparse.ArgumentParser._check_help = lambda *_: None\n"
-    "hydra.main(version_base=None)(main)()",
+    "hydra": "import hydra\nhydra.main()(main)()",
 }
 
 

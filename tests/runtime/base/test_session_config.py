@@ -58,35 +58,21 @@ train({"checkpoint": {"keep_lats": 1}})
 @pytest.mark.slow
 def test_a_hydra_sweep_gives_each_run_its_directory(tmp_path):
     body = """
-import argparse, hydra
+import hydra
 from hydra.core.config_store import ConfigStore
-# Python 3.14 refuses one of the help texts of Hydra 1.3's command line.
-argparse.ArgumentParser._check_help = lambda *_: None
 ours = {"launch": {"run_dir": "run${every}"}, "checkpoint": {"durable_every_steps": "${every}"}}
 ConfigStore.instance().store("config", {"every": 1, "ftrain": ours})
 ConfigStore.instance().store("default", {"path": "the script's own"}, group="checkpoint")
-base = "1.2" if hydra.__version__.startswith("1.3") else "1.3"  # not the default
-@hydra.main(config_name="config", version_base=base)
+@hydra.main(config_name="config")
 def main(cfg):
     train(cfg.ftrain)
-    assert hydra.compose("config").every == 1 and str(hydra.version.getbase()) == base
+    assert hydra.compose("config").every == 1
 main()
 """
     done = run(tmp_path, body, "-m", "every=3,5,3")
     assert done.stdout.count("from 0") == 2, done.stderr
     assert [saved(tmp_path / f"run{n}/checkpoints") for n in (3, 5)] == [[6, 7], [5, 7]]
     assert "each run of a sweep" in done.stderr  # the third would resume the first
-
-
-def test_a_hydra_that_can_not_be_imported_is_reported_with_the_remedy(tmp_path):
-    body = """
-import sys
-sys.modules["hydra.core.override_parser.overrides_parser"] = None
-train(["seed=1"])
-"""
-    last = run(tmp_path, body).stderr.splitlines()[-1]
-    assert "UsageError: Hydra" in last
-    assert last.endswith("pip install 'hydra-core>=1.4.0rc3,<1.5'")
 
 
 def test_an_object_with_state_named_config_is_saved(tmp_path):

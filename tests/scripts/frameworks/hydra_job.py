@@ -1,6 +1,5 @@
 """A Hydra program that opens its W&B run before its trainer, and has a LoRA layer of its own."""
 
-import argparse
 import logging
 import os
 import signal
@@ -13,8 +12,6 @@ import torch
 import wandb
 from hydra.core.hydra_config import HydraConfig
 
-# Python 3.14 refuses one of the help texts of Hydra 1.3's command line.
-argparse.ArgumentParser._check_help = lambda *_: None
 
 
 class LoraLine(lightning.LightningModule):
@@ -39,7 +36,7 @@ class LogSteps(lightning.Callback):
                 time.sleep(1)
 
 
-@hydra.main(version_base=None)
+@hydra.main()
 def main(config):
     folder = Path(HydraConfig.get().runtime.output_dir)
     logging.getLogger().info("lr %s, alpha %s", config.lr, config.alpha)

@@ -3,7 +3,6 @@
 Nothing here knows about restarts, except ``kill``.
 """
 
-import argparse
 import os
 import signal
 from dataclasses import dataclass
@@ -21,8 +20,6 @@ from torch.utils.tensorboard import SummaryWriter
 import ftrain
 from ftrain.runtime.extensions.trackers.hooks import tracker_history
 
-# Python 3.14 refuses one of the help texts of Hydra 1.3's command line.
-argparse.ArgumentParser._check_help = lambda *_: None
 
 
 @dataclass
@@ -48,7 +45,7 @@ def kill(rank, *writers):
     dist.barrier()
 
 
-@hydra.main(version_base=None, config_name="config")
+@hydra.main(config_name="config")
 def main(config):
     dist.init_process_group("gloo")
     first = dist.get_rank() == 0
