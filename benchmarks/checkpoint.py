@@ -120,7 +120,7 @@ def run(arm: str, setting: Setting, args: argparse.Namespace) -> Record:
         command: list[str | Path] = [sys.executable, JOB, "--arm", arm, "--dir", f"{folder}/saved"]
         if ours:
             every = 1 if arm == OURS_EVERY_STEP else setting.every
-            often = (f"snapshot.every_steps={every}", f"checkpoint.durable_every_steps={every}")
+            often = (f"snapshot.every_steps={every}", f"checkpoint.every_steps={every}")
             own = ("launch", "--nproc-per-node", "1", "--run-dir", f"{folder}/run", *often)
             # The background copy, as from a GPU.
             command = [*FTRAIN, *own, "snapshot.rehash=false", JOB, "--arm", "ours"]

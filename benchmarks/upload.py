@@ -51,7 +51,7 @@ def measure(nodes: int) -> dict[int, int]:
         (folder / "train.py").write_text(JOB)
         command = [sys.executable, "-m", "ftrain.launch.cli", "launch", "--run-dir", folder / "run"]
         command += ["--local-nodes", str(nodes), f"checkpoint.remote={(folder / 'store').as_uri()}"]
-        command += ["checkpoint.durable_every_steps=3", "checkpoint.remote_every_steps=3"]
+        command += ["checkpoint.every_steps=3", "checkpoint.remote_every_steps=3"]
         command += ["detection.node_lease_s=30", folder / "train.py"]
         with launched(command, folder / "run") as launch:
             launch.wait_for(lambda _: bool(bytes_per_node(launch.run_dir)), 300)

@@ -16,5 +16,3 @@ defaults:
   - diloco: default
   - store: default
   - spot: "off"
-
-seed: 0

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-# Fields, and so job.json and the logs, keep their released names. Users may write either name.
-NEW_KEYS = {
+# Users write the manual's names, on the right. The fields, job.json and faults.jsonl have the
+# stored names, on the left, so that the runs of every release open.
+PUBLIC_KEYS = {
     "checkpoint.durable_every_s": "checkpoint.every_s",
     "checkpoint.durable_every_steps": "checkpoint.every_steps",
     "fleet.patience_s": "fleet.idle_timeout_s",
     "fleet.ways": "fleet.extra_addresses",
 }
-NEW_FAULT_KINDS = {"smp": "snapshot_manager", "worker_server": "fork_server"}
-_STORED_FAULT_KINDS = {new: old for old, new in NEW_FAULT_KINDS.items()}
+PUBLIC_FAULT_KINDS = {"smp": "snapshot_manager", "worker_server": "fork_server"}
+_STORED_FAULT_KINDS = {public: stored for stored, public in PUBLIC_FAULT_KINDS.items()}
 
 # What launch.disabled_features may name. A test compares this with the ranks' list of features.
 OPTIONAL_FEATURES = (
@@ -33,7 +34,7 @@ SPOT_NOTICE_S = {"off": 0.0, "ec2": 120.0, "google": 30.0, "azure": 30.0, "other
 
 def public_name(name: str) -> str:
     """What the manual calls a stored key or fault kind."""
-    return NEW_KEYS.get(name) or NEW_FAULT_KINDS.get(name, name)
+    return PUBLIC_KEYS.get(name) or PUBLIC_FAULT_KINDS.get(name, name)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -453,4 +454,3 @@ class FtrainConfig:
     diloco: DilocoConfig = field(default_factory=DilocoConfig)
     store: StoreConfig = field(default_factory=StoreConfig)
     spot: SpotConfig = field(default_factory=SpotConfig)
-    seed: int = 0

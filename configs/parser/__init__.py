@@ -19,8 +19,7 @@ Reading and merging:
 
 Keys and values:
 
-- ``keys.py``: the groups and keys that exist, and suggestions for misspelled ones.
-- ``aliases.py``: translates between a key's name in the manual and its stored name.
+- ``keys.py``: the groups and keys that exist, their stored names, and suggestions for misspelled ones.
 - ``values.py``: converts text to numbers, booleans, durations, sizes and paths.
 - ``option_values.py``: expands the short forms of options, such as ``gpu`` and ``2:4``.
 """

@@ -16,7 +16,6 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.errors import ConfigError
-from ftrain.configs.parser.aliases import check_aliases, stored_key, with_stored_keys
 from ftrain.configs.parser.keys import (
     OVERRIDE,
     PRESET,
@@ -30,7 +29,6 @@ from ftrain.configs.parser.keys import (
 )
 from ftrain.configs.parser.repository import Layer, Repository
 from ftrain.configs.parser.sources import UserConfig
-from ftrain.configs.schema import NEW_KEYS
 
 INTERPOLATIONS_MAX = 2000  # lookups to resolve the whole configuration
 
@@ -53,15 +51,12 @@ def compose(overrides: Sequence[str], user: UserConfig, origins: dict[str, str])
     config = OmegaConf.create(_combined(built_in))
     for layer in layers[len(built_in) :]:
         _merge(config, layer, variables, origins)
-    assigned = {}
     for match in assignments:
         _check_assignment(match, config, variables, repository)
         key = match["key"]
         with _reporting(f"'{match[0]}' does not compose"):
-            assigned[key] = _parse_value(key, match["value"])
-            OmegaConf.update(config, stored_key(key), assigned[key])
-        _forget(origins, stored_key(key))
-    check_aliases(assigned)
+            OmegaConf.update(config, key, _parse_value(key, match["value"]))
+        _forget(origins, key)
     return _interpolated(config)
 
 
@@ -123,7 +118,7 @@ def _at_package(layer: Layer) -> dict[str, Any]:
     tree = layer.document.tree
     for name in reversed(layer.package.split(".") if layer.package else []):
         tree = {name: tree}
-    return with_stored_keys(tree, layer.document.name)
+    return tree
 
 
 def _merge(config: DictConfig, layer: Layer, variables: set[str], origins: dict[str, str]) -> None:
@@ -136,7 +131,6 @@ def _merge(config: DictConfig, layer: Layer, variables: set[str], origins: dict[
             key = join_key(layer.package, inner)
             if inner and _top(key) not in variables and (problem := _problem(key, value, layer)):
                 raise ConfigError(f"{document.where(inner)}: {problem}")
-            key = stored_key(key)
             if key in known_keys():
                 if value == "???" and key not in origins:  # a merge would keep the default
                     required.append(key)
@@ -164,7 +158,7 @@ def _problem(key: str, value: Any, layer: Layer) -> str:
         return f"'{inner}' is command-line syntax: in a file, indent the key under `{top}:`"
     if isinstance(value, dict) and get_origin(known_keys().get(key)) is tuple:
         return f"{key} must be a list: begin each entry with '- '"
-    if top == "seed" or ".".join(re.split(r"[.\[]", key)[:2]) in known_keys():
+    if ".".join(re.split(r"[.\[]", key)[:2]) in known_keys():
         return ""
     if layer.package and inner in group_types():
         return f"this sets '{key}': to set '{inner}', begin the file with `# @package _global_`"
@@ -206,11 +200,6 @@ def _parse_value(key: str, text: str) -> Any:
 def _interpolated(config: DictConfig) -> dict[str, Any]:
     if not OmegaConf.has_resolver("now"):
         setup_globals()
-    written: Any = OmegaConf.to_container(config)
-    for old, new in NEW_KEYS.items():  # so that ${...} finds either name
-        group, _, name = old.partition(".")
-        if isinstance(written.get(group), dict) and name in written[group]:
-            OmegaConf.update(config, new, f"${{{old}}}")
     _check_interpolations(OmegaConf.to_container(config))
     tree = {}
     with _reporting("the configuration does not compose"):
@@ -225,7 +214,7 @@ def _interpolated(config: DictConfig) -> dict[str, Any]:
         for name in tree[group]:
             if f"{group}.{name}" not in known_keys():
                 raise ConfigError(unknown_key(f"{group}.{name}"))
-    return with_stored_keys(tree)
+    return tree
 
 
 def _check_interpolations(tree: Any) -> None:

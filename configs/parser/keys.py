@@ -1,4 +1,4 @@
-"""The groups and keys that exist, and suggestions for misspelled ones."""
+"""The groups and keys that exist, their stored names, and suggestions for misspelled ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from importlib import resources
 from pathlib import Path
 from typing import Any, get_type_hints
 
-from ftrain.configs.schema import NEW_KEYS, FaultConfig, FtrainConfig, public_name
+import msgspec
+
+from ftrain.configs.schema import PUBLIC_KEYS, FaultConfig, FtrainConfig, public_name
 
 BUILT_IN = Path(str(resources.files("ftrain.configs")))
 PRESET = "preset"  # a group without keys of its own, which changes other groups' defaults
@@ -48,10 +50,33 @@ def group_types() -> Mapping[str, Any]:
 @cache
 def known_keys() -> Mapping[str, Any]:
     """Every key that can be set, with its type."""
-    known: dict[str, Any] = {"seed": int}
+    known: dict[str, Any] = {}
     for group, kind in (*group_types().items(), ("faults", FaultConfig)):
         known |= {f"{group}.{name}": hint for name, hint in get_type_hints(kind).items()}
-    return known | {new: known[old] for old, new in NEW_KEYS.items()}
+    return {public_name(key): hint for key, hint in known.items()}
+
+
+def public_tree(config: FtrainConfig) -> dict[str, Any]:
+    """The configuration as a user would write it, with the manual's keys and fault kinds."""
+    tree = _renamed(msgspec.to_builtins(config), PUBLIC_KEYS)
+    for fault in tree["faults"]["schedule"]:
+        fault["kind"] = public_name(fault["kind"])
+    return tree
+
+
+def with_stored_keys(tree: Mapping[str, Any]) -> dict[str, Any]:
+    """A tree of groups, with the names of the schema's fields in place of the manual's."""
+    return _renamed(tree, {public: stored for stored, public in PUBLIC_KEYS.items()})
+
+
+def _renamed(tree: Mapping[str, Any], names: Mapping[str, str]) -> dict[str, Any]:
+    def name(group: str, key: str) -> str:
+        return names.get(f"{group}.{key}", key).removeprefix(f"{group}.")
+
+    return {
+        group: {name(group, key): value for key, value in keys.items()}
+        for group, keys in tree.items()
+    }
 
 
 def join_key(*parts: object) -> str:
@@ -79,14 +104,17 @@ def nearest(word: str, among: Iterable[str]) -> str:
 def unknown_key(key: str, also: Iterable[str] = ()) -> str:
     """The error message, with the nearest key, or with the group's keys when none is near."""
     text, key = f"there is no key {key!r}", key.lower()
+    if key == "seed":  # the nearest key, faults.seed, does not seed the training
+        return f"{text}; seed the training in the script, as with torch.manual_seed()"
+    key = public_name(key)
     group, _, name = key.rpartition(".")
-    top = [*groups(), "seed"]
+    top = [*groups()]
     known = [k for k in (*top, *known_keys(), *also) if "." in k or not group]
     by_name = [k for k in known if k.rpartition(".")[2] == name]
     longer = [k for k in known if k.startswith(key)]
     if near := longer or difflib.get_close_matches(key, known, n=1, cutoff=0.6) or by_name:
-        return f"{text}; did you mean '{public_name(near[0])}'?"
-    place = [k for k in known if k.startswith(f"{group}.") and k not in NEW_KEYS] if group else top
+        return f"{text}; did you mean '{near[0]}'?"
+    place = [k for k in known if k.startswith(f"{group}.")] if group else top
     if not place:
         return f"{text}; the groups are {', '.join(groups())}"
     return f"{text}; {f'{group} has' if group else 'there are'} {', '.join(place)}"

@@ -22,10 +22,7 @@ from ftrain.comms.environment import HIDDEN
 from ftrain.comms.errors import ConfigError, UsageError
 from ftrain.comms.files.paths import require_expanded, require_local_path
 from ftrain.comms.transport.addresses import WILDCARDS, split_host
-from ftrain.configs.parser.aliases import stored_key, with_public_keys
-from ftrain.configs.parser.keys import group_types, join_key, known_keys, nearest, walk
-from ftrain.configs.parser.keys import groups as groups
-from ftrain.configs.parser.keys import is_override as is_override
+from ftrain.configs.parser.keys import group_types, join_key, known_keys, nearest, public_tree, walk, with_stored_keys
 from ftrain.configs.parser.option_values import count_ranks, expand_short_forms
 from ftrain.configs.parser.sources import UserConfig
 from ftrain.configs.parser.values import converted, escaped, unit_hint
@@ -69,9 +66,9 @@ def resolve(
     try:
         tree = converted(compose(overrides, user or UserConfig(), origins))
         expand_short_forms(tree, ranks)
-        _check_faults(tree["faults"], overrides, origins)
+        _check_faults(tree["faults"], overrides)
         tree["faults"] = _with_single_fault(tree["faults"])
-        config: FtrainConfig = _typed(tree, FtrainConfig, "", overrides)
+        config: FtrainConfig = _typed(with_stored_keys(tree), FtrainConfig, "", overrides)
         _check_ranges(config)
         _check_places(config)
         _check_resume(config)
@@ -91,7 +88,7 @@ def to_yaml(config: FtrainConfig) -> str:
     """The configuration as a config file, as ``--cfg job`` prints it."""
     from omegaconf import OmegaConf
 
-    tree = with_public_keys(msgspec.to_builtins(config))
+    tree = public_tree(config)
     tree["notify"]["url"] = HIDDEN if config.notify.url else ""
     return OmegaConf.to_yaml(OmegaConf.create(escaped(tree)))
 
@@ -104,13 +101,13 @@ def to_overrides(config: FtrainConfig) -> list[str]:
     from ftrain.configs.parser.compose import override_text
 
     changed = changed_keys(dataclasses.replace(config, notify=NotifyConfig())).items()
-    return [f"{public_name(key)}={override_text(escaped(value))}" for key, value in changed]
+    return [f"{key}={override_text(escaped(value))}" for key, value in changed]
 
 
 def changed_keys(config: FtrainConfig, base: FtrainConfig | None = None) -> dict[str, Any]:
     """The keys whose values differ from those of ``base``, or from the defaults."""
-    before = dict(walk(msgspec.to_builtins(base or FtrainConfig())))
-    after = walk(msgspec.to_builtins(config))
+    before = dict(walk(public_tree(base or FtrainConfig())))
+    after = walk(public_tree(config))
     return {key: value for key, value in after if key in known_keys() and value != before[key]}
 
 
@@ -118,7 +115,7 @@ def _located(message: str, origins: Mapping[str, str]) -> str:
     """The message, led by the file and line of the first key in it that a file has set."""
     if re.match(r"'|Session\(|.*?\.ya?ml(:\d+)?: ", message):  # it names its source already
         return message
-    keys = map(stored_key, re.findall(r"^\w+(?= must| is )|\w+(?:\.\w+|\[\d+\])+", message))
+    keys = re.findall(r"^\w+(?= must| is )|\w+(?:\.\w+|\[\d+\])+", message)
     return next((f"{origins[key]}: {message}" for key in keys if key in origins), message)
 
 
@@ -126,9 +123,7 @@ def _keys(kind: Any) -> tuple[str, ...]:
     return tuple(f.name for f in dataclasses.fields(kind))
 
 
-def _check_faults(
-    faults: dict[str, Any], overrides: Sequence[str], origins: Mapping[str, str]
-) -> None:
+def _check_faults(faults: dict[str, Any], overrides: Sequence[str]) -> None:
     """Check each fault under the key that the user wrote, before all become one schedule."""
     entries = faults["schedule"]
     if not isinstance(entries, list) or not all(isinstance(e, dict) for e in entries):
@@ -150,13 +145,10 @@ def _check_faults(
                 " both set; set one of at_step, at_s and mtbf_s"
             )
         for key, choices in (("kind", KINDS), ("phase", tuple(PHASES))):
-            if f"{place}.{key}" in origins and public_name(fault.get(key, "")) not in (
-                "",
-                *choices,
-            ):
+            if fault.get(key, "") not in ("", *choices):
                 raise ConfigError(
                     f"{place}.{key} must be one of {', '.join(choices)}, not '{fault[key]}'"
-                    f"{nearest(fault[key], choices)}"
+                    f"{nearest(public_name(fault[key]), choices)}"
                 )
 
 
@@ -200,7 +192,7 @@ def _wrong_type(
     kinds = re.search(r"Expected `([^`]+)`, got `([^`]+)`", text)
     key = join_key(parent, place[1] if place else "")
     name = re.sub(r"\[.*?\]", "", key)
-    names = (f"{key}=", f"{name}=", f"{public_name(name)}=")
+    names = (f"{key}=", f"{public_name(name)}=")
     given = next((o for o in reversed(overrides) if o.startswith(names)), "")
     shown = key.replace(name, public_name(name))
     source = f" (in '{given}')" if given else ""

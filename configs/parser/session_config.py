@@ -13,12 +13,12 @@ from omegaconf.errors import OmegaConfBaseException
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import ConfigError, SessionError
-from ftrain.configs.parser.keys import is_override
+from ftrain.configs.parser.keys import is_override, public_tree, with_stored_keys
 from ftrain.configs.parser.resolve import changed_keys, resolve
 from ftrain.configs.parser.sources import UserConfig, locate
 from ftrain.configs.parser.values import escaped
 from ftrain.configs.parser.yaml_file import DEPTH_MAX
-from ftrain.configs.schema import FtrainConfig, public_name
+from ftrain.configs.schema import FtrainConfig
 
 # What a rank does by itself. Every other key needs the launcher's processes.
 STANDALONE_KEYS = frozenset(
@@ -29,8 +29,8 @@ STANDALONE_KEYS = frozenset(
         "launch.disabled_features",
         "checkpoint.enabled",
         "checkpoint.dir",
-        "checkpoint.durable_every_s",
-        "checkpoint.durable_every_steps",
+        "checkpoint.every_s",
+        "checkpoint.every_steps",
         "checkpoint.keep_last",
         "checkpoint.keep_every",
         "checkpoint.bytes_per_s_max",
@@ -62,7 +62,7 @@ def configured(
         return environment
     settings = _resolve(config)
     ignored = [
-        public_name(key)
+        key
         for key, value in changed_keys(settings).items()
         if key not in STANDALONE_KEYS
         and not (key.endswith(".enabled") and not value)
@@ -78,12 +78,12 @@ def configured(
 
 def _with_launcher_keys(settings: FtrainConfig, launcher: FtrainConfig) -> FtrainConfig:
     """Under ``preset=watch`` the script's settings win, so that it saves as under torchrun."""
-    tree = msgspec.to_builtins(launcher)
+    tree = public_tree(launcher)
     for key, value in changed_keys(settings).items():
         if key in STANDALONE_KEYS:
             group, _, name = key.partition(".")
             tree[group][name] = value
-    return msgspec.convert(tree, FtrainConfig)
+    return msgspec.convert(with_stored_keys(tree), FtrainConfig)
 
 
 def _compare_with_launcher(config: Any, used: FtrainConfig, warn: Callable[[str], None]) -> None:
@@ -93,7 +93,7 @@ def _compare_with_launcher(config: Any, used: FtrainConfig, warn: Callable[[str]
         warn(f"Session(config=) is ignored under `ftrain launch`, and is invalid: {error}")
         return
     differing = changed_keys(settings, used)
-    if ignored := [public_name(key) for key in changed_keys(settings) if key in differing]:
+    if ignored := [key for key in changed_keys(settings) if key in differing]:
         warn(
             f"Session(config=) sets {', '.join(ignored)}, but the launcher's values apply: give"
             " them to `ftrain launch`, as overrides or with --config-name"
@@ -130,7 +130,7 @@ def _plain(value: Any, depth: int = 0) -> Any:
     if depth > DEPTH_MAX:
         raise ConfigError(f"Session(config=): the nesting is over the limit of {DEPTH_MAX} levels")
     if isinstance(value, FtrainConfig):
-        value = escaped(msgspec.to_builtins(value))
+        value = escaped(public_tree(value))
     elif OmegaConf.is_config(value):  # its interpolations refer to the script's own config
         try:
             value = escaped(OmegaConf.to_container(value, resolve=True, throw_on_missing=True))

@@ -179,9 +179,6 @@ def _finish_command(command: Command, config: FtrainConfig) -> None:
 
 def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     request, script = _find_script(with_command(request, config), config)
-    if config.seed and not config.fleet.directory:
-        note = f"seed={config.seed} seeds nothing: call torch.manual_seed() in the script"
-        request = dataclasses.replace(request, notes=(*request.notes, note))
     config = dataclasses.replace(config, faults=_faults(config))
     settings = config.launch
     nodes = settings.local_nodes or settings.nnodes

@@ -25,11 +25,6 @@ from ftrain.comms.errors import ConfigError
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.configs.schema import FaultConfig, FaultsConfig, FleetConfig, public_name
-from ftrain.recovery.node_file import NodeFile as NodeFile
-from ftrain.recovery.node_file import NodeRank as NodeRank
-from ftrain.recovery.node_file import read_node_file as read_node_file
-from ftrain.recovery.node_file import read_node_files as read_node_files
-from ftrain.recovery.node_file import write_node_file as write_node_file
 
 OOM_ALLOWANCE_BYTES = 64 * 1024 * 1024  # what an OOM target may still allocate before it dies
 FOREVER_NS = 2**61  # the duration of a fault that has none
@@ -352,6 +347,8 @@ def parse_fault(pairs: Sequence[str]) -> FaultConfig:
         keys[key if equals else "kind"] = value if equals else pair
     if "kind" not in keys:
         raise ConfigError(f"a fault needs kind=…, one of {', '.join(KINDS)}")
+    if (public := public_name(keys["kind"])) != keys["kind"]:  # only stored files have this name
+        raise ConfigError(f"there is no fault kind {keys['kind']!r}; did you mean '{public}'?")
     allowed = FaultConfig.__dataclass_fields__
     for key in keys:
         if key not in allowed:

@@ -11,9 +11,8 @@ import msgspec
 import pytest
 from omegaconf import OmegaConf
 
-from ftrain.configs.parser.aliases import with_public_keys, with_stored_keys
-from ftrain.configs.parser.keys import group_types
-from ftrain.configs.parser.resolve import groups, resolve, to_yaml
+from ftrain.configs.parser.keys import group_types, groups, public_tree, with_stored_keys
+from ftrain.configs.parser.resolve import resolve, to_yaml
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.recovery.injection.faults import check_schedule
 
@@ -24,7 +23,7 @@ def test_yaml_defaults_are_the_dataclass_defaults() -> None:
 
 def test_yaml_names_every_key_once() -> None:
     root = resources.files("ftrain.configs")
-    defaults = with_public_keys(msgspec.to_builtins(FtrainConfig()))
+    defaults = public_tree(FtrainConfig())
     for group in group_types():
         name = {"faults": "none", "spot": "off"}.get(group, "default")
         text = (root / group / f"{name}.yaml").read_text()
@@ -36,7 +35,7 @@ def test_yaml_names_every_key_once() -> None:
 
 
 def test_every_group_fills_a_field() -> None:
-    assert set(groups()) - {"preset"} | {"seed"} == {
+    assert set(groups()) - {"preset"} == {
         field.name for field in dataclasses.fields(FtrainConfig)
     }
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from ftrain.comms.errors import ConfigError
-from ftrain.configs.parser.resolve import is_override, resolve
+from ftrain.configs.parser.keys import is_override
+from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FaultConfig
 
 
@@ -17,7 +18,7 @@ def test_values_of_every_type() -> None:
             "detection.hang_s=3",
             "snapshot.rehash=false",
             "launch.preload=[a,b.c]",
-            "++seed=7",
+            "++faults.seed=7",
         ]
     )
     assert config.launch.nproc_per_node == 2
@@ -25,7 +26,7 @@ def test_values_of_every_type() -> None:
     assert config.detection.hang_s == 3.0
     assert config.snapshot.rehash is False
     assert config.launch.preload == ("a", "b.c")
-    assert config.seed == 7
+    assert config.faults.seed == 7
 
 
 @pytest.mark.slow
@@ -46,7 +47,7 @@ def test_quoted_text_loses_its_quotes() -> None:
 
 
 def test_later_overrides_win() -> None:
-    assert resolve(["seed=1", "seed=2"]).seed == 2
+    assert resolve(["faults.seed=1", "faults.seed=2"]).faults.seed == 2
 
 
 def test_single_fault() -> None:
@@ -55,7 +56,7 @@ def test_single_fault() -> None:
 
 
 def test_single_fault_without_a_time_comes_at_a_step() -> None:
-    (fault,) = resolve(["faults.kind=smp"]).faults.schedule
+    (fault,) = resolve(["faults.kind=snapshot_manager"]).faults.schedule
     assert fault.at_step > 0
 
 
@@ -70,7 +71,7 @@ def test_single_fault_takes_the_time_that_was_given(key: str, value: float) -> N
 
 def test_schedule_and_single_fault_add_up() -> None:
     config = resolve(
-        ["faults.schedule=[{kind:sigkill,at_step:5},{kind: node, at_s: 1}]", "faults.kind=smp"]
+        ["faults.schedule=[{kind:sigkill,at_step:5},{kind: node, at_s: 1}]", "faults.kind=snapshot_manager"]
     )
     assert [fault.kind for fault in config.faults.schedule] == ["sigkill", "node", "smp"]
 

@@ -11,6 +11,7 @@ import pytest
 from omegaconf import OmegaConf
 
 from ftrain.comms.errors import ConfigError, UsageError
+from ftrain.configs.parser.keys import with_stored_keys
 from ftrain.configs.parser.resolve import changed_keys, resolve, to_overrides
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.cli import commands
@@ -38,28 +39,29 @@ def load(command="--config-dir conf"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "overrides", ["", "site=big", "+experiment=long", "+experiment=long site=small seed=9", "~site"]
+    "overrides", ["", "site=big", "+experiment=long", "+experiment=long site=small faults.seed=9", "~site"]
 )
 def test_composition_equals_that_of_plain_hydra(overrides, tmp_path, monkeypatch):
     monkeypatch.setenv("SCRATCH", "/scratch")
-    write("base.yaml", "seed: 3\nlaunch: {max_restarts: 9, run_id: base}")
+    write("base.yaml", "faults: {seed: 3}\nlaunch: {max_restarts: 9, run_id: base}")
     write(
         "config.yaml",
         "defaults: [base, {site: small}, {optional local: me}, _self_, {checkpoint: often}]\n"
-        "launch:\n  run_id: run-${seed}\n  run_dir: ${oc.env:SCRATCH}/${.run_id}\n"
+        "launch:\n  run_id: run-${faults.seed}\n  run_dir: ${oc.env:SCRATCH}/${.run_id}\n"
         "checkpoint: {keep_last: 4, keep_every: 50}",
     )
     write("site/small.yaml", "# @package launch\nnproc_per_node: 2\nrun_id: small")
     write("site/big.yaml", "# @package _global_\nlaunch: {nproc_per_node: 8, max_restarts: 20}")
-    write("checkpoint/often.yaml", "durable_every_steps: 5\nkeep_last: ${launch.max_restarts}")
-    write("checkpoint/rare.yaml", "defaults: [often]\ndurable_every_steps: 500")
+    write("checkpoint/often.yaml", "every_steps: 5\nkeep_last: ${launch.max_restarts}")
+    write("checkpoint/rare.yaml", "defaults: [often]\nevery_steps: 500")
     write(
         "experiment/long.yaml",
-        "# @package _global_\ndefaults: [override /checkpoint: rare, override /site: big]\nseed: 4",
+        "# @package _global_\ndefaults: [override /checkpoint: rare, override /site: big]\n"
+        "faults: {seed: 4}",
     )
     with hydra.initialize_config_dir(str(tmp_path / "conf")):
         tree = OmegaConf.to_container(hydra.compose("config", overrides.split()), resolve=True)
-    assert load(f"--config-dir conf {overrides}") == msgspec.convert(tree, FtrainConfig)
+    assert load(f"--config-dir conf {overrides}") == msgspec.convert(with_stored_keys(tree), FtrainConfig)
 
 
 def test_the_examples(monkeypatch):
@@ -68,7 +70,7 @@ def test_the_examples(monkeypatch):
     config = load("-cd conf +experiment=drill checkpoint=shared_disk")
     assert config.launch.run_dir == "/runs/drill"
     assert config.checkpoint.dir == "/home/me/checkpoints/drill"
-    assert (config.checkpoint.durable_every_s, config.checkpoint.bytes_per_s_max) == (1800, 2e8)
+    assert (config.checkpoint.every_s, config.checkpoint.bytes_per_s_max) == (1800, 2e8)
     assert [(f.kind, f.at_step) for f in config.faults.schedule] == [("sigkill", 5)]
     config = load("-cd conf faults=flaky_cluster vars.name=007")
     assert config.launch.run_dir == "/runs/007"
@@ -86,13 +88,13 @@ def test_the_examples(monkeypatch):
     ],
 )
 def test_ways_to_name_a_file(command):
-    write("app/yaml/été.yml", "seed: 5")
-    assert changed_keys(load(command)) == {"seed": 5}
+    write("app/yaml/été.yml", "faults: {seed: 5}")
+    assert changed_keys(load(command)) == {"faults.seed": 5}
 
 
 def test_printed_configuration_is_valid_input_and_the_command_line_wins(capsys):
     overrides = [
-        *("faults=chaos", "faults.kind=smp", "launch.tee=1:3", "launch.run_id=007"),
+        *("faults=chaos", "faults.kind=snapshot_manager", "launch.tee=1:3", "launch.run_id=007"),
         *("checkpoint.verify=off", "launch.preload=[a,b]", "snapshot.rack=null", "launch.nnodes=2"),
         *(r"launch.role=é 'a' \b \${x}" + "\\", "snapshot.slots=4", "detection.poll_s=1e-5"),
     ]
@@ -142,7 +144,7 @@ def test_units_and_environment_variables(monkeypatch):
     values = {
         "launch.nproc_per_node": ("${oc.env:RANKS}", 4),
         "launch.run_dir": ("~/runs", "/home/me/runs"),
-        "checkpoint.durable_every_s": ("1h30m", 5400),
+        "checkpoint.every_s": ("1h30m", 5400),
         "checkpoint.bytes_per_s_max": ("1.5 GB/s", 1.5e9),
         "snapshot.barrier_s_max": ("500ms", 0.5),
         "snapshot.chunk_bytes": ("8MiB", 8 << 20),
@@ -186,7 +188,7 @@ MISTAKES = [
     ("launch.nnodes: 2", ":1: .*indent the key under `launch:`"),
     ("launch:\n\tnnodes: 2", ":2: .*tab"),
     ("seed: 1\nseed: 2", ":2: duplicate key 'seed', first on line 1"),
-    ("seed: x", ":1: seed must be a whole number"),
+    ("faults: {seed: x}", ":1: faults.seed must be a whole number"),
     ("launch:\n  nnodes: 1.000", ":2: launch.nnodes must be a whole number"),
     ("launch:\n  nnodes: 0", ":2: launch.nnodes must be at least 1"),
     ("launch:\n  run_id: ???", ":2: .*Missing mandatory value"),
@@ -196,7 +198,7 @@ MISTAKES = [
     (b"launch:\n  run_id: \xe9", ":2: .*UTF-8"),
     ("events:\n  bytes_max: 200Mb", ":2: .*like 200MB"),
     ("detection:\n  hang_s: 5MB", ":2: .*like 500ms"),
-    ("seed: 1\nsnapshot: of", ":2: .*did you mean 'off'"),
+    ("vars: 1\nsnapshot: of", ":2: .*did you mean 'off'"),
     ("defaults:\n- _self_\n- faults: chaoss", ":3: .*did you mean 'chaos'"),
     ("defaults:\n- fault: chaos", ":2: .*did you mean 'faults'"),
     ("defaults:\n- override fault: chaos", ":1: .*did you mean 'faults'"),

@@ -10,7 +10,7 @@ import yaml
 from locations import ROOT
 
 from ftrain.checkpoint.formats.value_types import BUILDERS
-from ftrain.configs.parser.aliases import with_public_keys
+from ftrain.configs.parser.keys import public_tree
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.cli import commands
 from ftrain.runtime.script import guesses as harmless
@@ -33,12 +33,12 @@ def flattened(tree, prefix=""):
 
 
 def test_every_configuration_key_is_documented_with_its_default():
-    defaults = msgspec.json.decode(msgspec.json.encode(FtrainConfig()))
+    defaults = msgspec.json.decode(msgspec.json.encode(public_tree(FtrainConfig())))
     defaults["faults"] |= msgspec.json.decode(msgspec.json.encode(FaultConfig(kind="")))
     text = (ROOT / "docs/reference/configuration.md").read_text()
     rows = re.findall(r"^\| `([\w.]+)` \| `([^`]+)` \| \S", text, re.MULTILINE)
     documented = {key: yaml.safe_load(value) for key, value in rows}
-    assert documented == dict(flattened(with_public_keys(defaults)))
+    assert documented == dict(flattened(defaults))
 
 
 def flags_and_subcommands(parser):

@@ -158,7 +158,7 @@ def test_polling_without_an_armed_fault_changes_nothing(page: TelemetryPage) -> 
 
 
 def test_a_fault_hits_one_group_of_a_fleet() -> None:
-    schedule = parse_fault(["sigkill", "at_step=5"]), parse_fault(["smp", "at_s=1", "group=6"])
+    schedule = parse_fault(["sigkill", "at_step=5"]), parse_fault(["agent", "at_s=1", "group=6"])
     seeded = [FaultsConfig(schedule=schedule, seed=seed) for seed in range(30)]
     dealt = [assign_faults(faults, (4, 5, 6)) for faults in seeded]
     assert {tuple(fault.group for fault in one.schedule) for one in dealt} == {

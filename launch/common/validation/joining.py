@@ -111,7 +111,6 @@ def join_request(job: JobSpec) -> JoinRequest:
         "ftrain": ftrain.__version__,
         "torch": _torch_version(),
         "the digest of the script": job.script_digest,
-        "seed": str(groups.pop("seed")),
         # Hosts may be in different clouds, but any coordinator has to know of the risk.
         "spot": "set" if job.config.spot.preemptible else "off",
     }

@@ -36,7 +36,7 @@ def test_versions_of_every_so_many_steps_are_multiples_and_some_stay_for_good(
     tmp_path: Path,
 ) -> None:
     options = (
-        "checkpoint.durable_every_steps=4",
+        "checkpoint.every_steps=4",
         "checkpoint.keep_last=1",
         "checkpoint.keep_every=12",
     )
@@ -50,7 +50,7 @@ def test_versions_of_every_so_many_steps_are_multiples_and_some_stay_for_good(
 def test_a_cap_on_writing_slows_saving_and_not_training(tmp_path: Path) -> None:
     """A checkpoint of 1 MB would take minutes."""
     source = script("100000").replace("Linear(4, 1)", "Linear(4, 25_000)")
-    options = ("checkpoint.durable_every_steps=1", "checkpoint.bytes_per_s_max=4000")
+    options = ("checkpoint.every_steps=1", "checkpoint.bytes_per_s_max=4000")
     with launched(tmp_path, source, *options, lapses=("checkpoint",)) as launch:
         wait_for(lambda: list(launch.run_dir.glob("checkpoints/*/*/rank0*")))
         records = launch.run_dir / "steps/rank0.jsonl"
@@ -62,7 +62,7 @@ def test_a_cap_on_writing_slows_saving_and_not_training(tmp_path: Path) -> None:
 def test_a_deleted_directory_is_made_again_and_a_bad_manifest_is_no_silent_beginning(
     tmp_path: Path,
 ) -> None:
-    every = ("checkpoint.durable_every_steps=10",)
+    every = ("checkpoint.every_steps=10",)
     hold = 'while step == 10 and not os.path.exists("deleted"): time.sleep(0.01)'
     with launched(tmp_path, script("20", hold), *TWO, *every) as launch:
         wait_for(lambda: published(launch))
@@ -99,7 +99,7 @@ def test_a_deleted_directory_is_made_again_and_a_bad_manifest_is_no_silent_begin
 
 
 def test_versions_of_which_none_can_be_used_are_no_silent_beginning(tmp_path: Path) -> None:
-    every = ("checkpoint.durable_every_steps=1", "checkpoint.keep_last=3")
+    every = ("checkpoint.every_steps=1", "checkpoint.keep_last=3")
     with launched(tmp_path, waiting_for_checkpoints("5", "step > 0"), *TWO, *every) as launch:
         assert launch.wait() == 0, launch.shown
         steps = saved(launch)
@@ -119,7 +119,7 @@ def test_versions_of_which_none_can_be_used_are_no_silent_beginning(tmp_path: Pa
             assert "Traceback" not in launch.shown
             return line
 
-    never = ("checkpoint.durable_every_s=1000",)
+    never = ("checkpoint.every_s=1000",)
     line = begins(*never)
     assert line.startswith(f"not every checkpoint in {folder} can be used ({newest} is missing)")
     assert f"continues from step {steps[-2]}; `ftrain checkpoints verify {folder}` names" in line
@@ -182,7 +182,7 @@ def test_no_sample_is_repeated_or_left_out_when_the_number_of_ranks_changes(tmp_
 def test_an_interval_is_proposed_once_the_cost_is_known_and_at_the_next_start(
     tmp_path: Path,
 ) -> None:
-    options = ("checkpoint.durable_every_s=0.5", "checkpoint.mtbf_s=1e7")
+    options = ("checkpoint.every_s=0.5", "checkpoint.mtbf_s=1e7")
     with launched(tmp_path, script("100000"), *options) as launch:
         wait_for(lambda: len(published(launch)) >= 2)
         launch.popen.terminate()

@@ -76,7 +76,7 @@ def test_without_snapshots_a_stop_a_request_and_the_end_of_the_data_save(tmp_pat
 def test_a_stop_signal_to_every_process_saves(tmp_path: Path, number: signal.Signals) -> None:
     """As systemd and SLURM send it: nobody who is needed for saving dies of it."""
     store = f"checkpoint.remote={(tmp_path / 'mounted').as_uri()}"
-    options = ("checkpoint.durable_every_s=0.3", "checkpoint.remote_every_s=0.1")
+    options = ("checkpoint.every_s=0.3", "checkpoint.remote_every_s=0.1")
     with launched(tmp_path, script("100000"), *TWO, store, *options) as launch:
         wait_for(lambda: saved(launch))
         launch.pid_of("ftrain.checkpoint.remote.worker")

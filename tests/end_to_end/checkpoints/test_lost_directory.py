@@ -13,7 +13,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 pytestmark = pytest.mark.end_to_end
 
 ENDLESS = script("int(os.environ.get('END', 10**6))")
-OFTEN = ("checkpoint.durable_every_steps=6",)
+OFTEN = ("checkpoint.every_steps=6",)
 
 
 def move_and_delete(folder):

@@ -186,7 +186,7 @@ def test_a_stop_copies_and_the_copy_repairs_what_is_damaged_here(
 @pytest.mark.waits
 def test_a_store_that_hangs_and_goes_away_stops_nobody(s3: S3Server, tmp_path: Path) -> None:
     tokens = [f"checkpoint.remote={s3.uri('bucket/run')}", "checkpoint.remote_end_s=1"]
-    tokens += ["checkpoint.durable_every_s=0.3", "checkpoint.remote_every_s=0.3"]
+    tokens += ["checkpoint.every_s=0.3", "checkpoint.remote_every_s=0.3"]
     (tmp_path / "wait").touch()
     with launched(tmp_path, TRAINING, *tokens, lapses=("upload",)) as launch:
         wait_for(lambda: launch.events("copied"))
@@ -261,7 +261,7 @@ def test_a_slow_upload_never_stops_capture(s3: S3Server, tmp_path: Path) -> None
         f"checkpoint.remote_bytes_per_s_max={rate}",
     ]
     tokens += [
-        "checkpoint.durable_every_steps=10",
+        "checkpoint.every_steps=10",
         "checkpoint.remote_every_s=1",
         "snapshot.every_steps=1",
     ]

@@ -30,7 +30,7 @@ shown = test_marked_checkpoints.shown
 
 @pytest.mark.end_to_end
 def test_a_rollback_with_skips_trains_as_plain_pytorch_without_those_batches(shown, tmp_path):
-    config = ["checkpoint.durable_every_steps=5", "checkpoint.keep_last=10"]
+    config = ["checkpoint.every_steps=5", "checkpoint.keep_last=10"]
     script = TRAINING.format(options={"config": [*config, "launch.run_dir=run"]})
     (tmp_path / "plain.py").write_text(script)
 

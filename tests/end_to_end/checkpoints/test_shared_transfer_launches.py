@@ -58,7 +58,7 @@ def test_a_node_that_is_lost_during_an_upload_does_not_lose_it(
 
     with gateway(s3, "bucket/run", hold) as uri:
         options = ["--local-nodes", "3", f"checkpoint.remote={uri}", "checkpoint.keep_last=100"]
-        options += ["checkpoint.durable_every_steps=3", "checkpoint.remote_every_steps=3"]
+        options += ["checkpoint.every_steps=3", "checkpoint.remote_every_steps=3"]
         with launched(
             tmp_path,
             TRAINING.replace("TOTAL", "4000"),

@@ -39,7 +39,7 @@ def launch(tmp_path_factory):
     options = (
         "--nproc-per-node=2",
         "snapshot=off",
-        "checkpoint.durable_every_steps=13",
+        "checkpoint.every_steps=13",
         "checkpoint.keep_last=1",
         "checkpoint.bytes_per_s_max=1e6",
         f"checkpoint.remote={(folder / 'remote').as_uri()}",

@@ -90,7 +90,7 @@ def test_a_version_that_fails_on_the_way_is_told_once(tmp_path: Path) -> None:
         os.unlink("disk/filler")"""
     with small_disk(tmp_path / "disk", "1m") as fill:
         fill(True)
-        options = (f"checkpoint.dir={tmp_path / 'disk'}", "checkpoint.durable_every_s=0.2")
+        options = (f"checkpoint.dir={tmp_path / 'disk'}", "checkpoint.every_s=0.2")
         with launched(tmp_path, script(body), *options, lapses=("checkpoint",)) as launch:
             assert launch.wait() == 0, launch.shown
         assert (tmp_path / "disk" / "1" / "20.json").exists()

@@ -164,7 +164,7 @@ def test_a_script_without_a_session_is_restarted_at_each_size(tmp_path):
 @pytest.mark.waits
 def test_without_snapshots_growth_still_recomputes_nothing(tmp_path):
     options = ("--local-nodes=1:2", "launch.last_call_s=1", "snapshot=off", *OPTIONS)
-    options += ("checkpoint.durable_every_steps=3", node_down(1, 5))
+    options += ("checkpoint.every_steps=3", node_down(1, 5))
     with launched(tmp_path, SOURCE, *options) as launch:
         wait_for(lambda: steps_at(tmp_path, 1, start=1) >= 2, 150)
         let_go(launch.run_dir, 1)

@@ -15,7 +15,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 
 OPTIONS = (
     *("--spares=1", "--rdzv-id=job-1", "launch.drain=true", "launch.stop_grace_s=90"),
-    *("store.lease_s=3", "detection.node_lease_s=3", "checkpoint.durable_every_steps=3"),
+    *("store.lease_s=3", "detection.node_lease_s=3", "checkpoint.every_steps=3"),
     "launch.rejoin_timeout_s=300",
 )
 DDP = {"kind": "ddp", "steps": 240, "step_s": 0.3}  # the tests share its reference run
@@ -43,7 +43,7 @@ def without_ranks(job):
 
 @pytest.mark.end_to_end
 def test_the_job_goes_on_when_the_leaders_host_is_killed(hosts, tmp_path):  # noqa: F811
-    options = [*OPTIONS, "checkpoint.durable_every_steps=0", "snapshot.parity_lag_max=1"]
+    options = [*OPTIONS, "checkpoint.every_steps=0", "snapshot.parity_lag_max=1"]
     options.append(f"notify.command=tee -a {tmp_path}/notified")
     with NamespaceJob(hosts, tmp_path, *options, steps=40, step_s=0.3) as job:
         begin(job)
@@ -156,7 +156,7 @@ def test_no_rank_restarts_for_a_lost_spare_that_leads_a_wrong_host_or_an_etcd_ou
         stranger.kill()
         stranger.launch.wait()
         for options, message in [  # the first comes between two leaders
-            (["seed=5"], "seed is 5 here"),
+            (["checkpoint.keep_last=5"], "checkpoint.keep_last is 5 here"),
             ([], "secret"),
         ]:
             with monkeypatch.context() as patch:
@@ -184,6 +184,6 @@ def test_no_rank_restarts_for_a_lost_spare_that_leads_a_wrong_host_or_an_etcd_ou
         assert DurableStore(tmp_path / "durable").versions()[0].step == len(log)
 
         for host in hosts[:NODES]:  # a new launch, begun by whichever host is first
-            job.start(host, "checkpoint.durable_every_steps=0")
+            job.start(host, "checkpoint.every_steps=0")
         job.finish(hosts[:NODES])
         assert len({event["launch"] for event in job.events("launch")}) == 2

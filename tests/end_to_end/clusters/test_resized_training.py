@@ -175,7 +175,7 @@ def test_the_batches_that_a_loop_accumulates_within_a_step_are_counted(tmp_path)
 @pytest.mark.end_to_end
 def test_a_jump_is_reported_and_its_checkpoint_outlives_retention(tmp_path):
     tokens = "notify.command=tee -a sent", "checkpoint.keep_last=1"
-    with elastic(tmp_path, "jumps", *tokens, "checkpoint.durable_every_steps=4") as launch:
+    with elastic(tmp_path, "jumps", *tokens, "checkpoint.every_steps=4") as launch:
         assert launch.wait() == 0
         (event,) = launch.events("rate_jump")
         step = event["data"]["step"]

@@ -18,7 +18,7 @@ LEASE_S = 3
 STALL_S = 7  # longer than every timeout below
 STOP_S = 11  # and than an agent waits for its ranks to stop
 OPTIONS = (
-    *("--local-nodes", "2", f"detection.node_lease_s={LEASE_S}", "checkpoint.durable_every_s=1"),
+    *("--local-nodes", "2", f"detection.node_lease_s={LEASE_S}", "checkpoint.every_s=1"),
     *("detection.user_warn_s=3", "detection.user_stall_s=5", "detection.stop_timeout_s=5"),
     *("events.progress_every_s=0.2", "events.progress_piped_every_s=0.2"),
     f"detection.hang_s={LEASE_S}",

@@ -129,7 +129,7 @@ def test_damaged_copies_are_repaired_from_other_nodes(
 def test_a_damaged_durable_version_gives_way_and_another_model_does_not(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     options = ["--nproc-per-node", "2"]
-    periodic = [*options, "checkpoint.durable_every_steps=12"]
+    periodic = [*options, "checkpoint.every_steps=12"]
     run(run_dir, periodic, ["--steps", "18", "--await-checkpoint-at", "12"])
     newest, older = DurableStore(run_dir / "checkpoints").versions()
     before = losses(run_dir)
@@ -205,7 +205,7 @@ def test_a_stop_saves_what_is_left_when_the_durable_version_was_withdrawn(
 ) -> None:
     run_dir = tmp_path / "run"
     (tmp_path / "writer.py").write_text(WRITER)
-    durable = "checkpoint.durable_every_steps=21"
+    durable = "checkpoint.every_steps=21"
     options = {"script": "writer.py", "lapses": ("final",)}
     stopped = run_launch(tmp_path, durable, arguments=["stop", *also], code=75, **options)
     assert "with step 18 saved" in stopped.shown

@@ -24,7 +24,7 @@ from ftrain.comms.errors import CorruptionError
 KEEP = 3
 OPTIONS = [
     *("--nproc-per-node", "2", "--max-restarts", "1000"),
-    *("checkpoint.durable_every_s=0.2", f"checkpoint.keep_last={KEEP}"),
+    *("checkpoint.every_s=0.2", f"checkpoint.keep_last={KEEP}"),
 ]
 VICTIMS = ("manager", "rank", "ranks", "coordinator", "manager and ranks", "everything")
 Key = tuple[int, int]

@@ -56,7 +56,7 @@ dist.destroy_process_group()
 """
 
 OF_A_RANK = ["sigkill", "sigstop", "segfault", "exit", "exception", "gil_hang"]
-OF_A_NODE = ["node", "node", "smp", "worker_server", "agent"]
+OF_A_NODE = ["node", "node", "snapshot_manager", "fork_server", "agent"]
 SLOW_ON_A_NODE = ["slow_snapshot_manager", "slow_fork_server", "slow_agent"]
 LASTING = ["slow_rank", "slow_coordinator", "slow_disk", "full_disk", "failing_disk"]
 LINKS = ["slow_link", "cut_link"] if os.geteuid() == 0 else []

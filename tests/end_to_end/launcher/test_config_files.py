@@ -24,7 +24,7 @@ snapshot: off
 checkpoint:
   dir: données
   keep_last: 9
-  durable_every_steps: ${fleet.groups}
+  every_steps: ${fleet.groups}
 """
 
 

@@ -91,7 +91,7 @@ if rank == 0:
 while True: train()
 """
     with launched(
-        tmp_path, SETUP + unused + body, *TWO, "checkpoint.durable_every_steps=2"
+        tmp_path, SETUP + unused + body, *TWO, "checkpoint.every_steps=2"
     ) as launch:
         wait_for(lambda: launch.steps, 60)
         launch.popen.terminate()
@@ -147,7 +147,7 @@ KILL = "faults.kind=exit faults.rank=1 faults.at_step=25"
     ("batches", "epochs", "options"),
     [
         ((10, 30), 0, KILL),
-        ((13, 10), 3, f"{KILL} checkpoint.durable_every_steps=4"),
+        ((13, 10), 3, f"{KILL} checkpoint.every_steps=4"),
         ((10, 30), 2, f"{KILL} snapshot=off"),
         ((0, 5), 0, "--max-restarts 0"),
     ],

@@ -33,7 +33,7 @@ def corruptions(run_dir):
 @pytest.mark.end_to_end
 def test_a_bit_flipped_in_the_last_steps_is_repaired_with_two_replicas(tmp_path):
     flip = schedule("kind:bit_flip,rank:1,at_step:22")
-    tokens = "--nproc-per-node=2", "checkpoint.durable_every_steps=10", "checkpoint.keep_last=1"
+    tokens = "--nproc-per-node=2", "checkpoint.every_steps=10", "checkpoint.keep_last=1"
     with job(tmp_path, 25, *tokens, flip) as launch:
         ends_undisturbed(launch, 25)
     [verdict] = corruptions(launch.run_dir)
@@ -45,7 +45,7 @@ def test_a_bit_flipped_in_the_last_steps_is_repaired_with_two_replicas(tmp_path)
 @pytest.mark.end_to_end
 def test_a_node_that_corrupts_twice_is_quarantined(tmp_path):
     flips = schedule("kind:bit_flip,rank:2,at_step:12", "kind:bit_flip,rank:2,at_step:32")
-    tokens = "--local-nodes=3", "--spares=1", "checkpoint.durable_every_steps=5"
+    tokens = "--local-nodes=3", "--spares=1", "checkpoint.every_steps=5"
     with job(tmp_path, 45, *tokens, flips) as launch:
         ends_undisturbed(launch, 45, world=3)
     assert [verdict["ranks"] for verdict in corruptions(launch.run_dir)] == [[2], [2]]
@@ -55,7 +55,7 @@ def test_a_node_that_corrupts_twice_is_quarantined(tmp_path):
 @pytest.mark.end_to_end
 def test_a_script_that_corrupts_in_every_attempt_stops_with_the_sound_checkpoint(tmp_path, capsys):
     store = tmp_path / "store"
-    tokens = "--nproc-per-node=3", "checkpoint.durable_every_steps=10"
+    tokens = "--nproc-per-node=3", "checkpoint.every_steps=10"
     tokens += "snapshot=off", f"checkpoint.remote=file://{store}", "checkpoint.remote_every_steps=1"
     with launched(tmp_path, DIVERGING.format(step=25), *tokens) as launch:
         assert launch.wait() == 1

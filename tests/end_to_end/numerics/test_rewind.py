@@ -54,7 +54,7 @@ def test_a_spike_and_bad_batches_in_a_row_are_left_out_despite_kills(tmp_path, c
 
 @pytest.mark.end_to_end
 def test_the_budget_ends_the_job_at_a_sound_state_and_the_next_launch_widens(tmp_path):
-    often = "checkpoint.durable_every_steps=10"
+    often = "checkpoint.every_steps=10"
     with running(tmp_path, often, "numerics.rewinds_max=1", harmful=[200, 230]) as launch:
         assert launch.wait(300) == 1
         assert ranges(launch) == [range(190, 220)]

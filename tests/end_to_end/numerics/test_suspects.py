@@ -95,7 +95,7 @@ def test_poisoned_versions_give_way_to_an_older_one(tmp_path: Path) -> None:
     source = script(
         poison_at=10, published=(10, 20)
     )  # the checkpoint of step 10 is the last good one
-    options = (*KILLED, "checkpoint.durable_every_steps=10", "launch.max_restarts=1")
+    options = (*KILLED, "checkpoint.every_steps=10", "launch.max_restarts=1")
     with launched(tmp_path, source, *options) as launch:
         assert launch.wait() == 0, launch.shown
         shown = launch.shown
@@ -120,7 +120,7 @@ def test_a_poisoned_version_is_found_although_the_script_discards_its_gradients(
     tmp_path: Path,
 ) -> None:
     source = script(poison_at=10, published=(10, 20), discards=True)
-    options = (*KILLED, "checkpoint.durable_every_steps=10", "launch.max_restarts=1")
+    options = (*KILLED, "checkpoint.every_steps=10", "launch.max_restarts=1")
     with launched(tmp_path, source, *options, "recovery.check=off") as launch:  # it would differ
         assert launch.wait() == 0, launch.shown
     assert restored(launch)[-1] == ("durable", 10, False)
@@ -133,7 +133,7 @@ def test_a_script_whose_loss_is_nan_at_one_step_goes_on_under_the_next_coordinat
     source = script(nan_at=(25, 31), published=(20,), hold_at=29)
     options = (
         *KILLED,
-        "checkpoint.durable_every_steps=20",
+        "checkpoint.every_steps=20",
         "launch.max_restarts=1",
         "snapshot.slots=8",
     )

@@ -9,7 +9,7 @@ from test_node_namespaces import NODES, hosts  # noqa: F401
 
 from ftrain.checkpoint.storage.durable import DurableStore
 
-OPTIONS = ("--rdzv-endpoint=10.77.0.1:29666", "--run-id=rescue", "checkpoint.durable_every_s=900")
+OPTIONS = ("--rdzv-endpoint=10.77.0.1:29666", "--run-id=rescue", "checkpoint.every_s=900")
 LEASE = "detection.node_lease_s=4"  # only its silence shows that a host is gone
 
 

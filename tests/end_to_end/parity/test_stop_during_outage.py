@@ -74,7 +74,7 @@ def test_the_next_launch_resumes_with_the_undisturbed_weights(tmp_path, kind):
 @pytest.mark.end_to_end
 def test_checkfree_saves_the_surviving_stages_and_rebuilds_the_lost_one(tmp_path, capsys):
     options = ("--local-nodes=3", "recovery=checkfree", "recovery.norm_power=0")
-    keep_one = ("checkpoint.keep_last=1", "checkpoint.durable_every_steps=5", "snapshot.slots=10")
+    keep_one = ("checkpoint.keep_last=1", "checkpoint.every_steps=5", "snapshot.slots=10")
     with launched(
         tmp_path,
         PIPELINE,

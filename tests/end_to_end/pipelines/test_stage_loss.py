@@ -241,7 +241,7 @@ def test_a_schedule_of_the_users_own_resumes_exactly(tmp_path):
         (["recovery=checkfree_fallback"], ["parity"] * 4),
         (["recovery=checkfree_plus", "checkpoint=off"], ["checkfree"] * 4),
         (
-            ["recovery=checkfree", "checkpoint.durable_every_steps=10"],
+            ["recovery=checkfree", "checkpoint.every_steps=10"],
             ["durable", "checkfree", "checkfree", "durable"],
         ),
     ],

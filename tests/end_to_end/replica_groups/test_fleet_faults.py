@@ -11,7 +11,7 @@ import pytest
 from test_replica_groups import SCRIPT, Fleet
 
 from ftrain.comms.monitoring.events import read_events
-from ftrain.configs.schema import FaultsConfig
+from ftrain.configs.schema import FaultsConfig, public_name
 from ftrain.launch.cli import main
 from ftrain.recovery.injection.injector import with_replay
 
@@ -89,8 +89,8 @@ def test_a_wrong_fault_is_refused_before_anything_starts(
 @pytest.mark.soak
 def test_all_groups_agree_after_every_kind_of_fault(tmp_path: Path, fresh_seed: int) -> None:
     """In random order, on random groups; the first one is spared, so that no step is made twice."""
-    kinds = ["sigkill", "sigstop", "segfault", "exit", "exception", "gil_hang", "node", "smp"]
-    kinds += ["worker_server", "agent", "coordinator", "fleet_coordinator"]
+    kinds = ["sigkill", "sigstop", "segfault", "exit", "exception", "gil_hang", "node"]
+    kinds += ["snapshot_manager", "fork_server", "agent", "coordinator", "fleet_coordinator"]
     chance = random.Random(fresh_seed)
     faults = ",".join(
         f"{{kind:{kind},at_step:{100 * (1 + number)},group:{chance.randint(1, 2)}}}"
@@ -106,7 +106,7 @@ def test_all_groups_agree_after_every_kind_of_fault(tmp_path: Path, fresh_seed: 
     )
     print(fleet.finish(timeout_s=300))
     assert fleet.process.returncode == 0
-    assert sorted(event["fault"] for event in struck(fleet)) == sorted(kinds)
+    assert sorted(public_name(event["fault"]) for event in struck(fleet)) == sorted(kinds)
     fleet.require_agreement(2000)
     assert {*fleet.averaged(range(3), 2000).values()} == {1}
     assert len({row["pid"] for row in fleet.rows(0)}) == 1

@@ -81,7 +81,7 @@ def check_dashboard(prometheus, *, fleet):
 @pytest.mark.end_to_end
 def test_prometheus_scrapes_a_job_through_a_rank_kill_and_a_coordinator_kill(tmp_path):
     port = free_port()
-    options = ("--nproc-per-node=2", f"metrics.port={port}", "checkpoint.durable_every_s=1")
+    options = ("--nproc-per-node=2", f"metrics.port={port}", "checkpoint.every_s=1")
     with scraping(tmp_path, port) as prometheus, launched(tmp_path, SCRIPT, *options) as launch:
         query, run_dir = prometheus.query, launch.run_dir
         until(prometheus.ready)

@@ -50,7 +50,7 @@ if dist.get_rank() == 0:
 """
 TWO = ("--nproc-per-node", "2")
 NONE_FIT = "snapshot.memory_share_max=0.000001"
-EVERY_5 = ("checkpoint.durable_every_steps=5", "checkpoint.keep_last=9")
+EVERY_5 = ("checkpoint.every_steps=5", "checkpoint.keep_last=9")
 WARNING = "snapshots do not fit in memory"
 
 

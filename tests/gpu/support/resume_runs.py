@@ -94,7 +94,7 @@ def finish(launch, level, steps=SNAPSHOTS):
 def crash(folder, script, case, steps=STEPS, tokens=()):
     """Train on two ranks to beyond a checkpoint, and kill every process of the launch."""
     write_options(folder, ftrain=True, cases=[case], steps=steps, fault_at=FAULT_AT)
-    every = f"checkpoint.durable_every_steps={CHECKPOINT_AT}"
+    every = f"checkpoint.every_steps={CHECKPOINT_AT}"
     with launching(folder, script, "--nproc-per-node=2", every, *tokens) as launch:
         for rank in (0, 1):
             waiting(launch, rank)

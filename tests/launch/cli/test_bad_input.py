@@ -178,7 +178,7 @@ def test_more_nodes_than_there_is_memory_for(refused: Refused) -> None:
         ("--nproc-per-node 10000000", "ask for fewer"),
         ("--replica-groups 2 --local-nodes 2 --spares 100000", "ask for fewer"),
         ("faults=kill_rank faults.rank=1", "has ranks 0 to 0"),
-        ("snapshot=off faults.kind=smp", "no snapshot manager"),
+        ("snapshot=off faults.kind=snapshot_manager", "no snapshot manager"),
         ("--local-nodes 2 --spares 1 faults.kind=sigkill faults.node=2", "is a spare"),
     ],
 )

@@ -15,7 +15,7 @@ def train(config, steps=7):
         for _ in s.steps():
             model(torch.ones(4)).sum().backward(); optimizer.step()
 """
-SETTINGS = "launch: {run_dir: run}\ncheckpoint: {durable_every_steps: 2, keep_last: 3}\n"
+SETTINGS = "launch: {run_dir: run}\ncheckpoint: {every_steps: 2, keep_last: 3}\n"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -60,7 +60,7 @@ def test_a_hydra_sweep_gives_each_run_its_directory(tmp_path):
     body = """
 import hydra
 from hydra.core.config_store import ConfigStore
-ours = {"launch": {"run_dir": "run${every}"}, "checkpoint": {"durable_every_steps": "${every}"}}
+ours = {"launch": {"run_dir": "run${every}"}, "checkpoint": {"every_steps": "${every}"}}
 ConfigStore.instance().store("config", {"every": 1, "ftrain": ours})
 ConfigStore.instance().store("default", {"path": "the script's own"}, group="checkpoint")
 @hydra.main(config_name="config")

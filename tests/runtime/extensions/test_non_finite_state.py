@@ -40,7 +40,7 @@ def warm():
         yield
 
 
-def run(folder, line, scaled=False, config=("checkpoint.durable_every_steps=1",)):
+def run(folder, line, scaled=False, config=("checkpoint.every_steps=1",)):
     script = SCRIPT.format(line=line, scaled=scaled, config=list(config))
     (folder / "job.py").write_text(script)
     done = python(folder, str(folder / "job.py"))
@@ -50,7 +50,7 @@ def run(folder, line, scaled=False, config=("checkpoint.durable_every_steps=1",)
 
 def test_masks_skipped_steps_and_trackers_are_normal_and_nan_buffers_get_one_warning(tmp_path):
     done, saved = run(
-        tmp_path, NAN_BATCH, scaled=True, config=["checkpoint.durable_every_steps=50"]
+        tmp_path, NAN_BATCH, scaled=True, config=["checkpoint.every_steps=50"]
     )
     assert (done.returncode, saved) == (0, [105, 100]), done.stderr
     assert done.stderr.count("turned NaN") == 1

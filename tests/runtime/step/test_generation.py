@@ -158,7 +158,7 @@ def test_an_older_checkpoint_is_restored():
         return environment
 
     job, before = Job(), resources()
-    session = job.session(config={"checkpoint": {"durable_every_steps": SAVED_EVERY}})
+    session = job.session(config={"checkpoint": {"every_steps": SAVED_EVERY}})
     environment = session._lifecycle.generation.environment
     losses = train(job, session, next_generation)
     assert resources() == before

@@ -92,7 +92,7 @@ def with_ftrain(kind, option):
 
     rank = dist.get_rank()
     model, optimizer, update = parallel(kind)
-    config = ["checkpoint.durable_every_steps=2"] if option == "standalone" else None
+    config = ["checkpoint.every_steps=2"] if option == "standalone" else None
     session = ftrain.Session(
         model=model, optimizer=optimizer, data=range(STEPS), total_steps=STEPS, config=config
     )

@@ -47,7 +47,7 @@ def draw(seed: int, *, oom: bool, down_s: float) -> Schedule:
     count = chance.randint(1, 5)
     steps = sorted(chance.sample(FAULT_STEPS, min(count, 5)))
     kinds = [kind for kind in IN_RANK if oom or kind != "oom"]
-    kinds += ["smp", "worker_server", "coordinator", "coordinator_then_kill", "recovery"]
+    kinds += ["snapshot_manager", "fork_server", "coordinator", "coordinator_then_kill", "recovery"]
     # A node that is lost takes its memory along; with one node nothing but files would be left.
     kinds += ["node", "agent"] if nodes > 1 else []
     faults: list[dict[str, Any]] = []

@@ -17,7 +17,7 @@ from ftrain.runtime.extensions.replicas.buckets import Bucket
 
 STEPS, SILENCE_S = 48, 5
 FLEET = ("--replica-groups=2", "--nproc-per-node=2", "fleet.gather_s=200")
-TIMEOUTS = (f"fleet.silence_s={SILENCE_S}", f"fleet.patience_s={SILENCE_S}")
+TIMEOUTS = (f"fleet.silence_s={SILENCE_S}", f"fleet.idle_timeout_s={SILENCE_S}")
 STREAMING = ("diloco=streaming", "diloco.inner_steps=4", "diloco.fragments=2")
 
 pytestmark = pytest.mark.gpus(1)
