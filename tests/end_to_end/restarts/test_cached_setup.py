@@ -1,4 +1,4 @@
-"""A restart takes a tokenized text from ``ftrain.cached``, and trains as plain PyTorch does."""
+"""A restarted Hydra app takes its tokens from ``ftrain.cached``, and trains as PyTorch does."""
 
 import pytest
 from framework_runs import FRAMEWORKS
@@ -6,7 +6,7 @@ from launching import launched
 
 SCRIPT = """
 import os, subprocess, sys
-import torch, torch.distributed as dist
+import hydra, torch, torch.distributed as dist
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 import ftrain
@@ -40,13 +40,17 @@ def train(steps, tokens, target, model, optimizer):
         optimizer.step()
     return model.weight
 
-dist.init_process_group("gloo")
-assert ftrain.cached(count_lines)() == 4
-tokens, target, model, optimizer = set_up(ftrain.cached(tokenize))
-session = ftrain.Session(model=model, optimizer=optimizer, total_steps=12)
-trained = train(session.steps(), tokens, target, model, optimizer)
-sys.stdout = open(os.devnull, "w")
-assert torch.equal(trained, train(enumerate(range(12)), *set_up(tokenize)))
+@hydra.main()
+def main(config):
+    dist.init_process_group("gloo")
+    assert ftrain.cached(count_lines)() == 4
+    tokens, target, model, optimizer = set_up(ftrain.cached(tokenize))
+    session = ftrain.Session(model=model, optimizer=optimizer, total_steps=config.steps)
+    trained = train(session.steps(), tokens, target, model, optimizer)
+    sys.stdout = open(os.devnull, "w")
+    assert torch.equal(trained, train(enumerate(range(12)), *set_up(tokenize)))
+
+main()
 """
 
 
@@ -54,9 +58,10 @@ assert torch.equal(trained, train(enumerate(range(12)), *set_up(tokenize)))
 def test_a_restart_does_not_tokenize_again(tmp_path, warm_imports):
     (tmp_path / "text").write_text("a b\nc d a b\nd\nb b c\na c")
     fault = "faults.kind=sigkill", "faults.rank=1", "faults.at_step=8"
+    options = {"arguments": ["+steps=12"], "checks": ["exact"]}
     with (
         warm_imports(*FRAMEWORKS),
-        launched(tmp_path, SCRIPT, "--nproc-per-node=2", *fault, checks=["exact"]) as launch,
+        launched(tmp_path, SCRIPT, "--nproc-per-node=2", *fault, **options) as launch,
     ):
         assert launch.wait() == 0
         assert launch.shown.count("runs again") == 1
@@ -65,3 +70,5 @@ def test_a_restart_does_not_tokenize_again(tmp_path, warm_imports):
     assert [log.count("tokenizing") for log in logs] == [1, 1, 0, 0]
     assert [log.count("counting") for log in logs] == [1, 1, 0, 0]
     assert len(list(tmp_path.glob("run/cache/*.pt"))) == 2  # the ranks' results are equal
+    (overrides,) = tmp_path.glob("outputs/*/*/.hydra/overrides.yaml")  # one folder for all starts
+    assert overrides.read_text() == "- +steps=12\n"
