@@ -6,7 +6,6 @@ false, ``007`` into 7 and ``1:3`` into 63.
 
 from __future__ import annotations
 
-import json
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -49,19 +48,19 @@ def read_document(path: Path) -> Document:
         raise ConfigError(f"{path} can't be read: {error.strerror}") from None
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"{path} is over {FILE_BYTES_MAX // 1024} KiB, the limit for a config")
-    # YAML detects encodings as JSON does. Undecodable bytes are harmless in comments.
-    text = re.sub(r"\r\n?", "\n", data.decode(json.detect_encoding(data), errors="replace"))
-    if space := re.search(r"^[ -]*(?:\w+: *)?\xa0", text, re.MULTILINE):
-        line = text.count("\n", 0, space.end()) + 1
-        raise ConfigError(f"{path}:{line}: replace the non-breaking space with an ordinary one")
     try:
-        reader = _Reader(path, text)
+        reader = _Reader(path, data)
+    except yaml.reader.ReaderError as error:
+        before = data[: error.position].decode(error.encoding)
+        line = len(f"{before}?".splitlines())
+        raise ConfigError(
+            f"{path}:{line}: this line is not valid {error.encoding.upper()}: save the file as UTF-8"
+        ) from None
+    text = reader.text
+    try:
         root = reader.get_single_node()
     except yaml.MarkedYAMLError as error:
         raise _syntax_error(path, text, error) from None
-    except yaml.reader.ReaderError as error:
-        line = text.count("\n", 0, error.position) + 1
-        raise ConfigError(f"{path}:{line}: remove the control character on this line") from None
     tree = None if root is None else reader.value(root, "", 0)
     if not isinstance(tree, dict | None):
         raise ConfigError(f"{path}:1: a config consists of `key: value` lines, with the space")
@@ -81,11 +80,24 @@ def _syntax_error(path: Path, text: str, error: yaml.MarkedYAMLError) -> ConfigE
 
 
 class _Reader(yaml.SafeLoader):
-    def __init__(self, path: Path, text: str) -> None:
-        super().__init__(text)
+    def __init__(self, path: Path, data: bytes) -> None:
+        self.text = ""
         self.lines: dict[str, int] = {}
         self._path = path
         self._depth = self._nodes = self._values = 0
+        super().__init__(data)
+
+    def check_printable(self, data: str) -> None:
+        """PyYAML calls this with the whole text, once it has decoded the bytes."""
+        self.text += data
+        for number, line in enumerate(data.splitlines(keepends=True), 1):
+            where = f"{self._path}:{number}"
+            if self.NON_PRINTABLE.search(line):
+                raise ConfigError(
+                    f"{where}: remove the control character on this line, or save the file as UTF-8"
+                )
+            if re.match(r"\ufeff?[ -]*(?:\w+: *)?\xa0", line):
+                raise ConfigError(f"{where}: replace the non-breaking space with an ordinary one")
 
     def compose_node(self, parent: yaml.Node | None, index: Any) -> Any:
         self._nodes += 1
@@ -134,8 +146,6 @@ class _Reader(yaml.SafeLoader):
         text: str = node.value
         if len(text) > VALUE_CHARACTERS_MAX:
             self._fail(node, f"a value is over the limit of {VALUE_CHARACTERS_MAX} characters")
-        if "\N{REPLACEMENT CHARACTER}" in text:
-            self._fail(node, f"{text!r} is not UTF-8: save the file as UTF-8")
         if re.fullmatch("[“„‘].*[”“’]", text) and not getattr(node, "style", None):
             self._fail(node, f"{text} has typographic quotes: use straight ones")
         return text

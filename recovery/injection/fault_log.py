@@ -15,8 +15,8 @@ import msgspec
 
 from ftrain.comms.errors import ConfigError
 from ftrain.comms.protocol.phases import Phase
-from ftrain.configs.schema import FaultConfig
-from ftrain.recovery.injection.faults import CATALOGUE, PHASES
+from ftrain.configs.schema import FaultConfig, public_name
+from ftrain.recovery.injection.faults import KINDS, PHASES
 
 FILE_BYTES_MAX = 64 * 1024 * 1024
 
@@ -38,7 +38,7 @@ def read_faults(path: Path) -> list[tuple[str, dict[str, Any]]]:
             if not torn_by_kill:
                 raise ConfigError(
                     f"{where}: invalid JSON in column {error.colno} ({error.msg}): write one"
-                    " object per line"
+                    " object per line, in UTF-8"
                 ) from None
         except RecursionError:
             raise ConfigError(f"{where}: the line is nested too deeply for a fault") from None
@@ -70,9 +70,10 @@ def _lines(path: Path) -> Iterator[tuple[str, str]]:
         raise ConfigError(f"{path} can't be read: {error.strerror}") from None
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"{path} is over {FILE_BYTES_MAX >> 20} MiB, the limit for faults.replay")
-    text = data.decode(json.detect_encoding(data), errors="replace")
+    # A kill can tear a line within a character. In a whole line, the escape is invalid JSON.
+    text = data.decode("utf-8-sig", errors="backslashreplace")
     for number, line in enumerate(re.split(r"\r\n?|\n", text), 1):
-        line = line.strip("\ufeff\0").strip()
+        line = line.strip("\0").strip()  # a power cut can leave zeros
         if line and not line.startswith(("#", "//")):
             yield f"{path}:{number}", line
 
@@ -106,7 +107,7 @@ def _is_fault(event: Any) -> bool:
         for key in msgspec.convert(event["config"], dict):
             _check_choice("key", key, [field.name for field in dataclasses.fields(FaultConfig)])
         fault = msgspec.convert(event["config"], FaultConfig)
-        _check_choice("fault", fault.kind, CATALOGUE)
+        _check_choice("fault", public_name(fault.kind), KINDS)
         _check_choice("phase", fault.phase, PHASES)
     return True
 

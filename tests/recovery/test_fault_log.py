@@ -13,7 +13,7 @@ LINE = (
 SECOND = LINE.replace("é1", "é2").replace("5", "9")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_encodings_line_ends_comments_and_torn_lines(tmp_path, encoding, newline):
     text = f"{LINE}\n# a note\n{LINE[:30]}\n{SECOND}"
@@ -21,6 +21,19 @@ def test_encodings_line_ends_comments_and_torn_lines(tmp_path, encoding, newline
     assert replay_schedule(tmp_path) == tuple(
         FaultConfig(kind="sigkill", rank=1, at_step=step, phase="optimizer") for step in (5, 9)
     )
+
+
+def test_a_line_that_is_torn_within_a_character_is_skipped(tmp_path):
+    torn = LINE.encode().partition(b"\xa9")[0]
+    (tmp_path / "faults.jsonl").write_bytes(torn + b"\n" + SECOND.encode() + bytes(9))
+    assert [fault.at_step for fault in replay_schedule(tmp_path)] == [9]
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+def test_another_encoding_is_refused(tmp_path, encoding):
+    (tmp_path / "faults.jsonl").write_text(LINE + SECOND, encoding)
+    with pytest.raises(ConfigError, match=r"faults\.jsonl:1: .*UTF-8"):
+        replay_schedule(tmp_path)
 
 
 @pytest.mark.parametrize(
