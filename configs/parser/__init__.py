@@ -19,7 +19,7 @@ Reading and merging:
 
 Keys and values:
 
-- ``keys.py``: the groups and keys that exist, their stored names, and suggestions for misspelled ones.
+- ``keys.py``: the groups and keys that exist, their stored names, and spelling suggestions.
 - ``values.py``: converts text to numbers, booleans, durations, sizes and paths.
 - ``option_values.py``: expands the short forms of options, such as ``gpu`` and ``2:4``.
 """

@@ -22,7 +22,15 @@ from ftrain.comms.environment import HIDDEN
 from ftrain.comms.errors import ConfigError, UsageError
 from ftrain.comms.files.paths import require_expanded, require_local_path
 from ftrain.comms.transport.addresses import WILDCARDS, split_host
-from ftrain.configs.parser.keys import group_types, join_key, known_keys, nearest, public_tree, walk, with_stored_keys
+from ftrain.configs.parser.keys import (
+    group_types,
+    join_key,
+    known_keys,
+    nearest,
+    public_tree,
+    walk,
+    with_stored_keys,
+)
 from ftrain.configs.parser.option_values import count_ranks, expand_short_forms
 from ftrain.configs.parser.sources import UserConfig
 from ftrain.configs.parser.values import converted, escaped, unit_hint

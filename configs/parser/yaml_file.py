@@ -54,7 +54,7 @@ def read_document(path: Path) -> Document:
         before = data[: error.position].decode(error.encoding)
         line = len(f"{before}?".splitlines())
         raise ConfigError(
-            f"{path}:{line}: this line is not valid {error.encoding.upper()}: save the file as UTF-8"
+            f"{path}:{line}: not valid {error.encoding.upper()}: save the file as UTF-8"
         ) from None
     text = reader.text
     try:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import ftrain
 from ftrain.checkpoint.file_io.files import takes_direct_io
-from ftrain.comms.errors import StateError, UsageError
+from ftrain.comms.errors import StateError
 from ftrain.comms.host.host_memory import available_memory_bytes, may_have_hidden_limit
 from ftrain.comms.host.numa import memory_nodes
 from ftrain.comms.host.process import become_subreaper, oom_kills_all

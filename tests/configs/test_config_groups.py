@@ -35,9 +35,7 @@ def test_yaml_names_every_key_once() -> None:
 
 
 def test_every_group_fills_a_field() -> None:
-    assert set(groups()) - {"preset"} == {
-        field.name for field in dataclasses.fields(FtrainConfig)
-    }
+    assert set(groups()) - {"preset"} == {field.name for field in dataclasses.fields(FtrainConfig)}
 
 
 @pytest.mark.slow

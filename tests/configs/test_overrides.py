@@ -71,7 +71,10 @@ def test_single_fault_takes_the_time_that_was_given(key: str, value: float) -> N
 
 def test_schedule_and_single_fault_add_up() -> None:
     config = resolve(
-        ["faults.schedule=[{kind:sigkill,at_step:5},{kind: node, at_s: 1}]", "faults.kind=snapshot_manager"]
+        [
+            "faults.schedule=[{kind:sigkill,at_step:5},{kind: node, at_s: 1}]",
+            "faults.kind=snapshot_manager",
+        ]
     )
     assert [fault.kind for fault in config.faults.schedule] == ["sigkill", "node", "smp"]
 

@@ -39,7 +39,8 @@ def load(command="--config-dir conf"):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "overrides", ["", "site=big", "+experiment=long", "+experiment=long site=small faults.seed=9", "~site"]
+    "overrides",
+    ["", "site=big", "+experiment=long", "+experiment=long site=small faults.seed=9", "~site"],
 )
 def test_composition_equals_that_of_plain_hydra(overrides, tmp_path, monkeypatch):
     monkeypatch.setenv("SCRATCH", "/scratch")
@@ -61,7 +62,9 @@ def test_composition_equals_that_of_plain_hydra(overrides, tmp_path, monkeypatch
     )
     with hydra.initialize_config_dir(str(tmp_path / "conf")):
         tree = OmegaConf.to_container(hydra.compose("config", overrides.split()), resolve=True)
-    assert load(f"--config-dir conf {overrides}") == msgspec.convert(with_stored_keys(tree), FtrainConfig)
+    assert load(f"--config-dir conf {overrides}") == msgspec.convert(
+        with_stored_keys(tree), FtrainConfig
+    )
 
 
 def test_the_examples(monkeypatch):

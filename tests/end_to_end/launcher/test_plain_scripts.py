@@ -90,9 +90,7 @@ if rank == 0:
     signal.signal(signal.SIGTERM, save)
 while True: train()
 """
-    with launched(
-        tmp_path, SETUP + unused + body, *TWO, "checkpoint.every_steps=2"
-    ) as launch:
+    with launched(tmp_path, SETUP + unused + body, *TWO, "checkpoint.every_steps=2") as launch:
         wait_for(lambda: launch.steps, 60)
         launch.popen.terminate()
         assert launch.wait(20) == 75

@@ -49,9 +49,7 @@ def run(folder, line, scaled=False, config=("checkpoint.every_steps=1",)):
 
 
 def test_masks_skipped_steps_and_trackers_are_normal_and_nan_buffers_get_one_warning(tmp_path):
-    done, saved = run(
-        tmp_path, NAN_BATCH, scaled=True, config=["checkpoint.every_steps=50"]
-    )
+    done, saved = run(tmp_path, NAN_BATCH, scaled=True, config=["checkpoint.every_steps=50"])
     assert (done.returncode, saved) == (0, [105, 100]), done.stderr
     assert done.stderr.count("turned NaN") == 1
     assert "the buffer model/1.running_mean and 1 more turned NaN before step 100" in done.stderr

@@ -13,7 +13,6 @@ import wandb
 from hydra.core.hydra_config import HydraConfig
 
 
-
 class LoraLine(lightning.LightningModule):
     def __init__(self, lr, alpha):
         super().__init__()

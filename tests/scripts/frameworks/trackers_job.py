@@ -21,7 +21,6 @@ import ftrain
 from ftrain.runtime.extensions.trackers.hooks import tracker_history
 
 
-
 @dataclass
 class Config:
     steps: int = 12
