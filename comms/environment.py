@@ -301,9 +301,9 @@ def watch_environment(on_access: Callable[[str | None, bool], None]) -> Iterator
     originals = {method: getattr(kind, method) for method in writes}
 
     def watched(method: str) -> Callable[..., Any]:
-        def call(variables: object, *arguments: Any) -> Any:
+        def call(variables: object, *arguments: Any, **named: Any) -> Any:
             on_access(os.fsdecode(arguments[0]) if arguments else None, writes[method])
-            return originals[method](variables, *arguments)
+            return originals[method](variables, *arguments, **named)
 
         return call
 

@@ -6,6 +6,7 @@ after an error.  So an optional feature must not run a collective: it may be off
 
 - ``catalog.py``: the features, what each changes, and which private interfaces it uses.
 - ``patches.py``: ``Patches``, the only way to replace a function of another library.
+- ``arguments.py``: passes on the arguments that a replacement does not know.
 - ``switches.py``: which optional features are on; keeps their errors from the script.
 - ``imports.py``: runs a callback when the program imports a module.
 """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -43,15 +43,14 @@ class _Finder:
     def __init__(self) -> None:
         self._asking: set[str] = set()  # another library's hook may ask all finders too
 
-    def find_spec(
-        self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
+    def find_spec(self, name: str, *args: Any, **kwargs: Any) -> ModuleSpec | None:
         if not _actions_of(name) or name in self._asking:
             return None
         self._asking.add(name)
         try:
             finders = [one for one in sys.meta_path if hasattr(one, "find_spec")]
-            spec = next(filter(None, (one.find_spec(name, path, target) for one in finders)), None)
+            specs = (one.find_spec(name, *args, **kwargs) for one in finders)
+            spec: ModuleSpec | None = next(filter(None, specs), None)
         finally:
             self._asking.discard(name)
         if spec is not None and spec.loader is not None:
@@ -67,10 +66,10 @@ class _Loader:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
 
-    def exec_module(self, module: Any) -> None:
+    def exec_module(self, module: Any, *args: Any, **kwargs: Any) -> None:
         module.__loader__ = module.__spec__.loader = self._loader
         name = module.__spec__.name
-        self._loader.exec_module(module)
+        self._loader.exec_module(module, *args, **kwargs)
         for observer in BEFORE_ACTIONS:
             observer(name)
         for action in _actions_of(name):

@@ -10,6 +10,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from ftrain.comms.errors import SessionError
+from ftrain.runtime.base.patching.arguments import KnownArguments
 from ftrain.runtime.base.patching.catalog import ATTACH, Feature
 from ftrain.runtime.base.patching.imports import forget, when_imported
 from ftrain.runtime.base.patching.switches import guarded, shielded, with_own_code
@@ -29,6 +30,7 @@ class Patches(ExitStack):
         """Have ``owner.name(...)`` call ``around(original, ...)``; returns the wrapper.
 
         ``owner`` is a module, a class, or a single object, whose copies are not affected.
+        Arguments for which ``around`` has no parameter are added to its calls of ``original``.
         """
         original: Any = getattr(owner, name, None)
         if original is None:
@@ -43,10 +45,17 @@ class Patches(ExitStack):
         kind = type(found) if isinstance(found, classmethod | staticmethod) else None
         original = getattr(found, "__func__", None) if kind else original
         call, active = shielded(self._feature, around), [True]
+        known = KnownArguments(around, original)
+        required, most, names = known.required, known.most, known.names
 
         @with_own_code
         def wrapper(*args: Any, **kwargs: Any) -> Any:
-            return call(original, *args, **kwargs) if active else original(*args, **kwargs)
+            if not active:
+                return original(*args, **kwargs)
+            # Checked here, because most calls fit, and some wrappers run in every step.
+            if required <= len(args) <= most and (names is None or names.issuperset(kwargs)):
+                return call(original, *args, **kwargs)
+            return known.call(call, args, kwargs)
 
         value: Any = functools.update_wrapper(wrapper, original)
         if not isinstance(owner, type | ModuleType):

@@ -70,7 +70,7 @@ def _wrap_swift_folder(history: History, module: ModuleType) -> None:
     def add_version(original: Any, *args: Any, **kwargs: Any) -> Any:
         started = history.first_start()
         with Patches(TRACKERS) as patches:
-            clock = SimpleNamespace(now=lambda: started)
+            clock = SimpleNamespace(now=lambda *_, **__: started)
             patches.replace(module, "dt", SimpleNamespace(datetime=clock))
             return original(*args, **kwargs)
 
@@ -130,7 +130,7 @@ def _allow_overwrite(module: ModuleType, callback: Any, patches: Patches) -> Non
 
     def get_filesystem(original: Any, *args: Any, **kwargs: Any) -> Any:
         filesystem = original(*args, **kwargs)
-        patches.replace(filesystem, "isfile", lambda _: False)
+        patches.wrap(filesystem, "isfile", lambda _: False)
         return filesystem
 
     patches.wrap(module, "get_filesystem", get_filesystem)

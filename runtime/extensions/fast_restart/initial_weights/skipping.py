@@ -207,11 +207,16 @@ class _BeforeForward:
         return self._original.__get__(module, owner)
 
 
-def _as_one_operation(fill: Callable[..., Any], tensor: Any, *args: Any, **kwargs: Any) -> Any:
+def _as_one_operation(fill: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """``trunc_normal_`` reads what it has drawn, so it can only be skipped as a whole."""
-    if is_plain(tensor) and torch.overrides.has_torch_function((tensor,)):
-        return torch.overrides.handle_torch_function(fill, (tensor,), tensor, *args, **kwargs)
-    return fill(tensor, *args, **kwargs)
+    if args and _is_watched(args[0]):
+        return torch.overrides.handle_torch_function(fill, args[:1], *args, **kwargs)
+    return fill(*args, **kwargs)
+
+
+@guarded(SKIP_INIT)
+def _is_watched(tensor: Any) -> bool:
+    return is_plain(tensor) and torch.overrides.has_torch_function((tensor,))
 
 
 def _is_harmless(thread: threading.Thread) -> bool:

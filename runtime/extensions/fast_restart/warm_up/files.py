@@ -23,6 +23,7 @@ from typing import Any, NoReturn
 from ftrain.comms.environment import current_environment
 from ftrain.comms.host.source_files import is_source_tree_file
 from ftrain.runtime.base.collective_kernels import never_compiled
+from ftrain.runtime.base.patching.arguments import KnownArguments
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.fast_restart.compiler.files import default_cache_directory
 from ftrain.runtime.extensions.fast_restart.warm_up import PRIVATE_FILES
@@ -147,7 +148,8 @@ class PrivateFiles:
     def _rename(self, call: _Call, src: Any, dst: Any, **folders: Any) -> None:
         old, new = _whole(src, folders.get("src_dir_fd")), _whole(dst, folders.get("dst_dir_fd"))
         old = self._scratch + old if old in self._copies else old
-        call(old, self._copy(new) if self._protected(new) else new)
+        options = {name: value for name, value in folders.items() if not name.endswith("dir_fd")}
+        call(old, self._copy(new) if self._protected(new) else new, **options)
 
     def _change(self, call: _Call, path: Any, *more: Any, **named: Any) -> None:
         """Remove or change a file.  For one of the job's, only the private copy is affected."""
@@ -193,11 +195,12 @@ class _Redirected:
 
     def __init__(self, files: PrivateFiles, original: Any, around: _Call) -> None:
         self._files, self._original, self._around = files, original, around
+        self._known = KnownArguments(around, original)
         self.__name__ = original.__name__
 
     def __call__(self, /, *arguments: Any, **named: Any) -> Any:
         if self._files in _watching:
-            return self._around(self._original, *arguments, **named)
+            return self._known.call(self._around, arguments, named)
         return self._original(*arguments, **named)
 
     def __eq__(self, other: object) -> bool:  # shutil looks for it in os.supports_dir_fd
