@@ -44,8 +44,8 @@ from ftrain.launch.agent.ranks import (
     PageStore,
     Progress,
     RankGroup,
-    append_traceback,
     late_failures,
+    log_failure,
 )
 from ftrain.launch.agent.reaper import Reaper, pending_status
 from ftrain.launch.agent.repeated_errors import terminal_name
@@ -420,7 +420,7 @@ class RankRunner:
         if group is not self.group:
             return
         failure = group.failure(replace(rank, status=None, pending_status=0), now_ns, error)
-        self._pump.files.submit(partial(append_traceback, rank.placement, failure))
+        self._pump.files.submit(partial(log_failure, rank.placement, failure))
         self._failed_ns = self._failed_ns or now_ns
         self.report_progress()
         self._machine.rank_waits(group.epoch, failure)
@@ -555,7 +555,7 @@ class RankRunner:
             self._rank_waits(group, rank, time.monotonic_ns(), error)
         elif error.traceback and not rank.blamed:
             failure = rank.late_failure(error, time.monotonic_ns())
-            self._pump.files.submit(partial(append_traceback, rank.placement, failure))
+            self._pump.files.submit(partial(log_failure, rank.placement, failure))
             is_scripts = error.kind in (FailureKind.EXCEPTION, FailureKind.EXIT)
             if is_scripts and not is_consequence(failure):
                 where = {"epoch": group.epoch, "node": self._node, "rank": rank.rank}
@@ -590,7 +590,7 @@ class RankRunner:
         self, group: RankGroup, rank: LocalRank, now_ns: int, error: RankError
     ) -> None:
         failure = group.failure(rank, now_ns, error)
-        self._pump.files.submit(partial(append_traceback, rank.placement, failure))
+        self._pump.files.submit(partial(log_failure, rank.placement, failure))
         deserter = group.deserter(failure) if self._failed_ns == 0 else None
         if deserter is not None:
             self._report_failure(group, group.desertion(deserter, now_ns))

@@ -615,13 +615,14 @@ def _shortened(text: str) -> str:
     return f"{text[:half]}\n  [...]\n{text[-half:]}"
 
 
-def append_traceback(placement: RankPlacement, failure: RankFailure) -> None:
-    """Put the traceback into the rank's stderr log; the terminal shows it once for all ranks."""
-    if not failure.traceback:
-        return
+def log_failure(placement: RankPlacement, failure: RankFailure) -> None:
+    """Put the traceback into the rank's stderr log; the terminal shows it once for all ranks.
+
+    A failure without one, such as a signal, gets a line, so that the log never ends without a word.
+    """
     try:
         with open(placement.directory / "stderr.log", "a", encoding="utf-8") as log:
-            log.write(failure.traceback)
+            log.write(failure.traceback or f"ftrain: rank {failure.rank} failed: {failure.cause}\n")
     except OSError:
         return  # a full disk: the coordinator has it
 

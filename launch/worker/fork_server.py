@@ -277,7 +277,7 @@ class ForkServer:
                 try:
                     self._become_rank(request, spec, fds, index)
                 except BaseException as error:  # the root of the rank's process
-                    rank_main.describe(error, spec.error_file)
+                    rank_main.describe_own_error(error, spec.error_file)
                 finally:
                     os._exit(1)
             self._socket.send(Forked(request.epoch, spec.rank, pid, time.monotonic_ns()))

@@ -49,7 +49,7 @@ from ftrain.launch.common.processes.shared_segments import mark_segments
 from ftrain.launch.worker.agent_link import AgentLink
 from ftrain.launch.worker.debugger import connect_debugger
 from ftrain.launch.worker.program import BOOTSTRAP_FILES, Program, execute
-from ftrain.launch.worker.shutdown import exit_process
+from ftrain.launch.worker.shutdown import exit_process, flush_standard_streams
 from ftrain.launch.worker.start_errors import (
     describe_refusal,
     quiet_argparse,
@@ -273,6 +273,17 @@ def describe(error: BaseException, error_file: str, cause: BaseException | None 
         more["refused"] = True
     if not _write_record(error_file, head, kind, text, **more):
         sys.stderr.write(text)  # better twice on the terminal than nowhere
+
+
+def describe_own_error(error: BaseException, error_file: str) -> None:
+    """Report an error from ftrain's code around the script, which may be in :func:`describe`."""
+    try:
+        describe(error, error_file)
+    except BaseException as later:  # its context is `error`, and the script's error before that
+        # The interpreter's own hook still prints if nothing can be imported.
+        sys.stderr = sys.__stderr__
+        sys.__excepthook__(type(later), later, later.__traceback__)
+        flush_standard_streams()
 
 
 def _describe_exit(ended: SystemExit, error_file: str) -> None:

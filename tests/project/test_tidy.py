@@ -77,7 +77,8 @@ OLD_TERMS = re.compile(
 )
 NUMBERED_EPOCH = re.compile(r"\bepoch \{")  # only a rank knows of passes over the data
 
-PROCESS_SETTINGS = {"sys.argv", "sys.stdin", "threading.excepthook"}  # meant to be assigned
+# These are meant to be assigned.
+PROCESS_SETTINGS = {"sys.argv", "sys.stdin", "sys.stderr", "threading.excepthook"}
 
 # From the bottom up. An integration creates a Session for its trainer, as a script does for itself.
 RUNTIME_LAYERS = (

@@ -1,8 +1,11 @@
 """The terminal shows each error once, and the last line names it."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from ftrain.comms.protocol.messages import RankFailure
+from ftrain.launch.agent.ranks import log_failure
 from ftrain.launch.agent.repeated_errors import RepeatFilter, ShownErrors
 from ftrain.launch.reporting.incidents import Tracebacks
 from ftrain.launch.worker.start_errors import restarts_worth_trying
@@ -89,3 +92,11 @@ def test_clicks_usage_error_gets_no_restart():
     with pytest.raises(SystemExit) as ended:
         click.Command("train").main(["--unknown"])
     assert restarts_worth_trying(ended.value) == 0
+
+
+def test_a_failure_without_a_traceback_has_a_line_in_the_log(tmp_path):
+    placement = SimpleNamespace(directory=tmp_path)
+    log_failure(placement, RankFailure(1, "signal", "SIGKILL", 0))
+    log_failure(placement, RankFailure(1, "exception", "KeyError", 0, "Traceback\nKeyError\n"))
+    log = (tmp_path / "stderr.log").read_text()
+    assert log == "ftrain: rank 1 failed: SIGKILL\nTraceback\nKeyError\n"

@@ -75,6 +75,18 @@ def test_the_scripts_finalizers_run_and_a_failed_flush_is_reported(run, tmp_path
     assert rank.err.count("closing '/dev/full' at exit failed") == 1
 
 
+def test_an_error_that_ftrain_cannot_describe_is_in_the_log(run, tmp_path):
+    script = """
+import io, sys, traceback
+sys.stderr, traceback.format_exception, traceback.TracebackException = io.StringIO(), None, None
+raise KeyError("the script's")
+"""
+    rank = run(script, tmp_path)
+    assert rank.wait() == 1
+    assert """KeyError: "the script's\"""" in rank.err
+    assert "TypeError: 'NoneType' object is not callable" in rank.err
+
+
 WRAPPERS = {
     "exit": "try: main()\nexcept Exception: sys.exit(1)",
     "from": "try: main()\nexcept Exception as e: raise KeyError('x') from e",
