@@ -8,6 +8,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import torch
@@ -18,10 +19,12 @@ from ftrain.checkpoint.capture.engine import CaptureStatistics
 from ftrain.checkpoint.device import use_devices_of
 from ftrain.comms.environment import RankEnvironment, rank_environment
 from ftrain.comms.errors import SessionError
+from ftrain.comms.host.interpreter import is_untested_python, python_warning
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.adapters import adapters, first
 from ftrain.runtime.base.failures import recorded
+from ftrain.runtime.base.notices import notice
 from ftrain.runtime.base.patching.catalog import check
 from ftrain.runtime.base.patching.switches import disable, is_on
 from ftrain.runtime.base.process_group import peer_failed
@@ -679,11 +682,18 @@ def _prepare_shards(models: Mapping[str, torch.nn.Module], replicas: str | None)
 
 def environment_with(config: Any) -> RankEnvironment:
     """This rank's environment, with the settings of ``Session(config=)``."""
-    if config is None:
-        return rank_environment()
-    from ftrain.configs.parser.session_config import configured  # OmegaConf is slow to import
+    environment = rank_environment()
+    if config is not None:
+        from ftrain.configs.parser.session_config import configured  # OmegaConf is slow to import
 
-    return configured(rank_environment(), config, note)
+        environment = configured(environment, config, note)
+    if is_untested_python() and environment.context is None:  # else the launcher has done this
+        from ftrain.configs.parser.resolve import for_untested_python
+
+        if environment.watcher is None:
+            notice(python_warning())
+        environment = replace(environment, session_config=for_untested_python(environment.config))
+    return environment
 
 
 def checkpoint_directory(environment: RankEnvironment) -> str:

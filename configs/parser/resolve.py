@@ -21,6 +21,7 @@ from ftrain.checkpoint.remote.filesystems import place_name
 from ftrain.comms.environment import HIDDEN
 from ftrain.comms.errors import ConfigError, UsageError
 from ftrain.comms.files.paths import require_expanded, require_local_path
+from ftrain.comms.host.interpreter import INTERPRETER_FEATURES
 from ftrain.comms.transport.addresses import WILDCARDS, split_host
 from ftrain.configs.parser.keys import (
     group_types,
@@ -90,6 +91,19 @@ def resolve(
             message = _WEB_URL.sub(HIDDEN, message)
         raise ConfigError(message) from None
     return config
+
+
+def for_untested_python(config: FtrainConfig) -> FtrainConfig:
+    """Turn off what depends on the interpreter, except for checks that a setting can't do without.
+
+    This is no part of :func:`resolve`, because a printed configuration outlives the Python.
+    """
+    launch, recovery = config.launch, config.recovery
+    needed = {"restart_check": recovery.check == "stop", "unsaved_values": recovery.in_place}
+    off = [name for name in INTERPRETER_FEATURES if not needed.get(name)]
+    off = sorted({*launch.disabled_features, *off})
+    launch = dataclasses.replace(launch, disabled_features=tuple(off), preload_imports=False)
+    return _without_disabled_features(dataclasses.replace(config, launch=launch))
 
 
 def to_yaml(config: FtrainConfig) -> str:

@@ -19,6 +19,7 @@ import ftrain
 from ftrain.checkpoint.file_io.files import takes_direct_io
 from ftrain.comms.errors import StateError
 from ftrain.comms.host.host_memory import available_memory_bytes, may_have_hidden_limit
+from ftrain.comms.host.interpreter import python_warning
 from ftrain.comms.host.numa import memory_nodes
 from ftrain.comms.host.process import become_subreaper, oom_kills_all
 from ftrain.comms.host.process_handle import ProcessHandle
@@ -77,7 +78,8 @@ def show_doctor(script: str | None = None) -> int:
 
 
 def _versions() -> Iterator[Finding]:
-    yield Finding("ok", "python", platform.python_version())
+    warning = python_warning()
+    yield Finding("note" if warning else "ok", "python", warning or platform.python_version())
     yield Finding("ok", "ftrain", ftrain.__version__)
     for package in _PACKAGES:
         try:

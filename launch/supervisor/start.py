@@ -33,6 +33,7 @@ from ftrain.comms.files import strict_path
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.files.handoff import launch_handoff, run_handoff
 from ftrain.comms.host.host_memory import available_memory_bytes
+from ftrain.comms.host.interpreter import is_untested_python, python_warning
 from ftrain.comms.job import JobSpec, job_file_name, write_job
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.waits import Wait, stall_limit
@@ -48,7 +49,7 @@ from ftrain.comms.transport.addresses import (
     parse_address,
     source_address,
 )
-from ftrain.configs.parser.resolve import resolve, to_yaml
+from ftrain.configs.parser.resolve import for_untested_python, resolve, to_yaml
 from ftrain.configs.schema import (
     EventsConfig,
     FaultsConfig,
@@ -180,6 +181,8 @@ def _finish_command(command: Command, config: FtrainConfig) -> None:
 def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     request, script = _find_script(with_command(request, config), config)
     config = dataclasses.replace(config, faults=_faults(config))
+    if is_untested_python():
+        config = for_untested_python(config)
     settings = config.launch
     nodes = settings.local_nodes or settings.nnodes
     world_size = nodes * settings.nproc_per_node
@@ -199,6 +202,7 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     if not config.fleet.directory:  # else the fleet's launch has warned
         notes = [*core_notes(settings, max(1, config.fleet.groups))]
         notes += network_warnings(config.fleet, secret_from_environment())
+        notes += filter(None, [python_warning()])
         if config.spot.preemptible and not config.checkpoint.remote:
             notes.append(
                 "the machines are preemptible, and nothing is uploaded: unless the checkpoint "

@@ -13,6 +13,7 @@ from enum import Enum, auto
 from types import CodeType, FrameType, TracebackType
 from typing import NamedTuple
 
+from ftrain.comms.host.interpreter import is_untested_python
 from ftrain.runtime.script import bytecode
 from ftrain.runtime.script.frames import callers, loop_frame
 from ftrain.runtime.script.source import lines_of, tree_of_frame
@@ -41,7 +42,7 @@ def advancing_loop(frame: FrameType, tree: ast.Module) -> ast.For | None:
 
     ``tree`` is the syntax tree of the frame's file.
     """
-    if not bytecode.is_fetching_item(frame):
+    if not (is_untested_python() or bytecode.is_fetching_item(frame)):  # then the line decides
         return None
     for loop in loops_around(nodes_in(tree), frame.f_lineno):
         if isinstance(loop, ast.For) and frame.f_lineno <= last_line(loop.iter):
@@ -166,6 +167,12 @@ class Reason(Enum):
     UNCLEAR = auto()  # a break in an `except` clause, or a loop that calls begin_step()
     ITERATOR = auto()  # an iterator around the steps has ended, as islice() does, or has raised
     EXCEPTION = auto()  # which may be an exit in another function
+    UNKNOWN = auto()  # any of these, because the instructions of this Python are not known
+
+    @property
+    def may_be_error(self) -> bool:
+        """Whether the state must not be saved until the script has ended well."""
+        return self in (Reason.EXCEPTION, Reason.UNKNOWN)
 
 
 def function_of(frame: FrameType) -> Place:
@@ -181,7 +188,7 @@ def loop_head() -> Place | None:
     ``next()``.
     """
     frame = loop_frame()
-    if frame is None or not bytecode.is_fetching_item(frame):
+    if frame is None or is_untested_python() or not bytecode.is_fetching_item(frame):
         return None
     return Place(frame.f_code, frame.f_lasti)
 
@@ -201,6 +208,8 @@ def how_left(head: Place | None) -> tuple[Reason, Place | None]:
     if frame is None:
         return Reason.EXCEPTION, None
     place = Place(frame.f_code, frame.f_lasti)
+    if is_untested_python():
+        return Reason.EXIT if is_exiting(frame) else Reason.UNKNOWN, place
     # At the head of an inner loop, only an error can drop this loop's generator.
     if place == head or bytecode.is_ending_loop(frame):
         return Reason.ITERATOR, place

@@ -114,7 +114,7 @@ class LoopEnd:
 
         In two cases, the state is set aside instead of being saved:
 
-        - An exception has ended the loop.
+        - An exception has ended the loop, or may have.
         - A wrapper such as ``islice`` has ended the loop, and ``shared`` is true.
 
         Args:
@@ -124,7 +124,7 @@ class LoopEnd:
         if not self._can_save():
             return
         reason, place = how_left(head)
-        if reason is Reason.EXCEPTION or (shared and reason is Reason.ITERATOR):
+        if reason.may_be_error or (shared and reason is Reason.ITERATOR):
             self._set_aside(reason, place)
         else:
             self._save(reason)
@@ -200,9 +200,9 @@ class LoopEnd:
             return
         reason, place = how_left(head)
         aside = self._current_aside()
-        if reason is Reason.EXCEPTION and aside is not None:
+        if reason.may_be_error and aside is not None:
             self._aside = replace(aside, reason=reason, place=place)
-        elif reason is Reason.EXCEPTION:
+        elif reason.may_be_error:
             self._set_aside(reason, place)
         elif aside and (aside.place in self._epoch_exits or aside.reason is Reason.ITERATOR):
             self._aside = None
@@ -286,7 +286,7 @@ class LoopEnd:
         lifecycle = self._lifecycle
         run = self._run
         # A replica group leaves its fleet after an exception, and can't end the step later.
-        if self._current_aside() or (reason is Reason.EXCEPTION and lifecycle.strategy.connected):
+        if self._current_aside() or (reason.may_be_error and lifecycle.strategy.connected):
             return
         run.left = self._mark(reason)
         after_update = lifecycle.updated and lifecycle.in_step_body
@@ -389,13 +389,16 @@ class LoopEnd:
 
         - the reason is ITERATOR (a wrapper such as ``islice`` ended the loop) or UNCLEAR, because
           an error may have been the real cause;
+        - the reason is UNKNOWN, and the loop's line has no exit;
         - the script leaves because of a stop request, so a resumed run must train on.
         """
         if reason in (Reason.ITERATOR, Reason.UNCLEAR):
             return None
-        mark = Mark("", {}, exits=reason is not Reason.BREAK)
+        mark = Mark("", {}, exits=reason not in (Reason.BREAK, Reason.UNKNOWN))
         if self._exits is not None and (taken := exit_taken(self._exits)) is not None:
             mark = mark._replace(condition=taken.condition, indices=indices(self._exits))
+        elif reason is Reason.UNKNOWN:
+            return None
         return self.marks.state(mark)
 
 

@@ -1,6 +1,7 @@
 """A loop that its script leaves is saved there, and a later launch goes on from there."""
 
 from concurrent.futures import ThreadPoolExecutor
+from textwrap import indent
 
 import pytest
 import torch.distributed as dist
@@ -190,6 +191,34 @@ def test_the_same_limit_trains_no_more_and_a_higher_one_continues_exactly(tmp_pa
         assert (ran.returncode, ran.stdout) == (0, f"{start}\n{plain[limit]}"), ran.stderr
         assert saved(tmp_path) == limit
         assert "had stepped" not in ran.stderr
+
+
+UNTESTED = "\nftrain.comms.host.interpreter.NEWEST_TESTED = (3, 0)"
+WITHOUT_OPCODES = "ftrain.runtime.script.bytecode._running_operation = None"
+
+
+@pytest.mark.parametrize("loop", ["break", "return", "islice", "exit", "epochs with a flag"])
+def test_an_untested_python_saves_the_same_step_without_reading_bytecode(tmp_path, plain, loop):
+    session = f"import ftrain.runtime.script.loop{UNTESTED}\n{WITHOUT_OPCODES}{SESSION}"
+    closed = f"with session:{indent(LOOPS[loop], '    ')}"
+    for start, limit in ((0, 12), (12, 12), (12, 23)):
+        ran = run(tmp_path, closed, limit, session)
+        assert (ran.returncode, ran.stdout) == (0, f"{start}\n{plain[limit]}"), ran.stderr
+        assert saved(tmp_path) == limit
+        assert ran.stderr.count("the newest that ftrain is tested with") == 1
+
+
+def test_an_untested_python_saves_no_step_that_an_error_has_cut_short(tmp_path):
+    loop = """
+with session:
+    for step, batch in session.steps():
+        forward(batch); optimizer.step()
+        assert step < limit
+        scheduler.step()
+"""
+    ran = run(tmp_path, loop, 3, f"import ftrain.runtime.session{UNTESTED}{SESSION}")
+    assert (ran.returncode, ran.stderr.splitlines()[-1]) == (1, "AssertionError")
+    assert DurableStore(tmp_path / "run" / "checkpoints").versions() == ()
 
 
 @pytest.mark.parametrize(
