@@ -5,6 +5,7 @@ ftrain launch --config-name ftrain.yaml train.py
 
 import argparse
 import os
+from pydoc_data.topics import topics
 
 import torch
 import torch.distributed as dist
@@ -31,8 +32,8 @@ if distributed:
 rank, world_size = (dist.get_rank(), dist.get_world_size()) if distributed else (0, 1)
 torch.manual_seed(args.seed)
 
-# Each sample is eight bytes of text, and the byte that follows them.
-text = b" ".join(b"%d plus %d is %d." % (a, b, a + b) for a in range(30) for b in range(30))
+# Each sample is eight bytes of Python's manual, and the byte that follows them.
+text = topics["execmodel"].encode()
 dataset = torch.tensor(list(text)).unfold(0, 9, 1)
 sampler = DistributedSampler(dataset, world_size, rank, seed=args.seed)
 loader = DataLoader(dataset, batch_size=64, sampler=sampler)
