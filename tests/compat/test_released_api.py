@@ -62,6 +62,15 @@ def test_each_removed_name_has_a_step_for_upgrading(name):
     assert f"`{name}`" in steps
 
 
+def test_the_removed_names_are_errors():
+    for key in REMOVED["keys"]:
+        with pytest.raises(errors.ConfigError, match=f"there is no key '{key}'"):
+            resolve([f"{key}=1"])
+    for kind in REMOVED["faults"]:
+        with pytest.raises(errors.ConfigError, match=f"there is no fault kind '{kind}'"):
+            parse_fault([kind])
+
+
 def test_packages_export_the_released_names():
     for module, names in RELEASED["exports"].items():
         imported = importlib.import_module(module)
