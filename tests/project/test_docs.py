@@ -1,8 +1,8 @@
 """The reference pages cover the code, and what the docs point to exists."""
 
 import argparse
+import importlib.util
 import re
-import runpy
 
 import msgspec
 import pytest
@@ -136,8 +136,11 @@ def test_the_manual_and_the_examples_use_no_internal_module():
     "script", sorted(f"docs/{one.name}" for one in ROOT.glob("docs/generate_*"))
 )
 def test_the_generated_pages_are_current(script):
-    generator = runpy.run_path(str(ROOT / script))
-    assert generator["PAGE"].read_text() == generator["render"](), f"run python {script}"
+    # Not by runpy: Python warns if torch's import reads a stack with a module that has no spec.
+    spec = importlib.util.spec_from_file_location("generator", ROOT / script)
+    generator = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(generator)
+    assert generator.PAGE.read_text() == generator.render(), f"run python {script}"
 
 
 def test_messages_and_examples_point_to_existing_sections():
