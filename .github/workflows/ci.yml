@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       # Tests make network namespaces and mounts, and their killed jobs leave orphans to be reaped.
       options: --privileged --init --shm-size=8g
       volumes:

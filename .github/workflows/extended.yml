@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       # Tests make network namespaces and mounts, and their killed jobs leave orphans to be reaped.
       options: --privileged --init --shm-size=8g
       volumes:
@@ -34,6 +34,10 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2 # for the GPU tier's Python
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - name: Install
         run: .ci/programs && .ci/setup dev
       - name: Install for the emulated GPU

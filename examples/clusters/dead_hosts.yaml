@@ -45,7 +45,7 @@ spec:
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 60}
       containers:
         - name: watch
-          image: python:3.14-slim
+          image: python:3.15-slim
           securityContext:
             allowPrivilegeEscalation: false
             capabilities: {drop: [ALL]}

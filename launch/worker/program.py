@@ -65,7 +65,7 @@ def _run_script(program: Program) -> None:
     _put_first_in_path(os.path.dirname(os.path.realpath(path)))
     main = _fresh_main(program)
     main.__file__ = path
-    main.__loader__ = SourceFileLoader("__main__", path)
+    vars(main)["__loader__"] = SourceFileLoader("__main__", path)
     if sys.version_info < (3, 15):
         vars(main)["__cached__"] = None
     exec(program.code or compile_script(program.argv[0]), vars(main))

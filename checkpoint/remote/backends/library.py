@@ -39,7 +39,7 @@ def _load() -> Any:
     try:
         with open(str(shared.__file__), "rb") as source, open(fd, "wb", closefd=False) as target:
             shutil.copyfileobj(source, target)
-        loader = ExtensionFileLoader("ftrain._obstore", f"/proc/self/fd/{fd}")
+        loader: Any = ExtensionFileLoader("ftrain._obstore", f"/proc/self/fd/{fd}")
         spec = spec_from_loader(loader.name, loader)
         assert spec is not None
         copy = module_from_spec(spec)

@@ -34,7 +34,7 @@ secrets:
 setup: |
   set -e
   pip install uv
-  uv venv --allow-existing --python 3.14 ~/ftrain-venv
+  uv venv --allow-existing --python 3.15 ~/ftrain-venv
   uv pip install --python ~/ftrain-venv torch ./ftrain-*.whl
 
 run: |

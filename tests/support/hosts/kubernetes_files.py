@@ -88,7 +88,7 @@ def write_image(folder):
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
     }
     _write_json(parts / "config.json", config)
-    names = [IMAGE, "python:3.14-slim"]
+    names = [IMAGE, "python:3.15-slim"]
     manifest = {"Config": "config.json", "Layers": ["layer.tar"], "RepoTags": names}
     _write_json(parts / "manifest.json", [manifest])
     with tarfile.open(folder / "image.tar", "w") as image:
