@@ -167,6 +167,7 @@ class Word(IntEnum):
     WATCH_START_NS = 168  # under preset=watch: ftrain's imports and set-up in the training thread
     STEP_COUNTER_NS = 169  # ... and its CPU time in the step counter's hooks
     RECORDING_NS = 170  # what diagnosis has cost the training thread so far
+    WORKER_START_NS = 171  # loader's worker -> agent: the longest start of one that was not forked
 
 
 _OUTLIVING = (

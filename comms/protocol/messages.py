@@ -292,6 +292,7 @@ class Phases:
     began_step: int = 0  # boundary from which they train
     rebuild_weights: tuple[tuple[int, float], ...] = ()  # CheckFree: stage, first source's weight
     script_start: ScriptStart = ScriptStart.UNKNOWN
+    worker_start_s: float = 0.0  # the longest start of a loader's worker that was not forked
 
 
 @dataclass(frozen=True, slots=True)

@@ -399,6 +399,7 @@ class RankGroup:
             stepped_ns=self._latest(Word.FIRST_STEP_NS),
             began_step=began_step,
             script_start=ScriptStart(start),
+            worker_start_s=max(rank.page[Word.WORKER_START_NS] for rank in self.ranks) / 1e9,
             rebuild_weights=tuple(
                 (rank.page[Word.REBUILD_STAGE], weight / WEIGHT_ONE)
                 for rank in self.ranks

@@ -45,6 +45,7 @@ from ftrain.recovery.protocol.restart_check import alarm
 _SECOND_NS = 1_000_000_000
 _MORE = "`ftrain report` lists all"
 _LATE_DETECTION_S = 2.0  # then the restart's time alone would understate the pause
+_SLOW_WORKERS_S = 1.0  # forked workers start in a small part of that
 # A replica group restarts to join again.  The incident's line says why, and the script has no part.
 _LEFT_FLEET = f"{FleetLeftError.__module__}.{FleetLeftError.__name__}:"
 _TRACEBACKS_MAX = 16  # shown for one generation
@@ -96,11 +97,20 @@ class IncidentRecord:
     timed_out: bool = False  # it was planned, but no step ended in time to be saved
     timed_out_on_notice: bool = False
     step_offset: int = 0  # the run's step minus that of the trainer which has gone on
+    worker_start_s: float = 0.0  # the longest start of a loader's worker that was not forked
 
     @property
     def line(self) -> str:
         """The incident in one plain line."""
-        return self._recovery_text() + hardware_text(self.hardware)
+        return self._recovery_text() + self._workers_text() + hardware_text(self.hardware)
+
+    def _workers_text(self) -> str:
+        if self.worker_start_s < _SLOW_WORKERS_S:
+            return ""
+        return (
+            f" DataLoader workers took {self.worker_start_s:.1f} s to start, which "
+            'multiprocessing_context="fork" avoids.'
+        )
 
     def _script_text(self) -> str:
         # If the launch's first start has failed, the steps of earlier launches are not known.
@@ -265,6 +275,7 @@ def make_record(
         timed_out=incident.timed_out,
         timed_out_on_notice=incident.timed_out_on_notice,
         world_size=incident.formation.world_size,
+        worker_start_s=max((phases.worker_start_s for _, phases in incident.phases), default=0.0),
     )
     return record if incident.progress_known else _without_session(record, incident)
 

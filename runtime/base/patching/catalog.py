@@ -339,7 +339,7 @@ WORKER_SIGNALS = Feature(
     "forked from the rank: multiprocessing's `Process.start`, `get_preparation_data` and "
     "`spawnv_passfds`. Its fork server and resource tracker block the stop signals, and the "
     "server's children unblock them. The server ends with the rank, and so do its workers, which "
-    "have the thread `ftrain-parent` for that",
+    "have the thread `ftrain-parent` for that. Such a worker also records how long its start took",
 )
 DYNAMIC_SHAPES = Feature(
     "saving torch.compile's dynamic sizes",

@@ -4,7 +4,8 @@ The rank needs its workers to finish the step at which it stops.  torch ends a w
 so that signal can't simply be ignored: it counts only if the worker's parent sent it.
 
 A forked worker inherits the rank's patches.  Any other is sent its protection, and needs
-multiprocessing's fork server and resource tracker to stay alive too.
+multiprocessing's fork server and resource tracker to stay alive too.  It imports the script and
+torch anew, so it also records how long its start has taken, for the incident's line.
 """
 
 from __future__ import annotations
@@ -15,17 +16,22 @@ import os
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Callable, Sequence
-from multiprocessing import spawn, util
+from contextlib import closing
+from multiprocessing import reduction, spawn, util
 from multiprocessing.process import BaseProcess
 from typing import Any
 
 import torch
 
+from ftrain.comms.environment import launch_context
 from ftrain.comms.host.process import STOP_SIGNALS
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.runtime.base.patching.catalog import WORKER_SIGNALS, missing
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.patching.switches import guarded, is_on
+from ftrain.runtime.base.rank_process import launcher
 
 # As die_with_parent, for an interpreter that may not have ftrain on its path yet.
 _DIE_WITH_PARENT = (
@@ -117,6 +123,8 @@ def _start_process(start: Callable[[Any], None], process: Any) -> None:
         start(process)
         return
     process._target = functools.partial(_run_worker, target)
+    if (context := launch_context()) is not None and context.telemetry_fd >= 0 and launcher():
+        process._ftrain_timer = _StartTimer(context.telemetry_fd)
     _starting.add(process.name)
     try:
         start(process)
@@ -135,6 +143,23 @@ def _prepare_process(prepare: Callable[[str], dict[str, Any]], name: str) -> dic
 class _BlockWhenUnpickled:
     def __reduce__(self) -> tuple[Any, ...]:
         return signal.pthread_sigmask, (signal.SIG_BLOCK, STOP_SIGNALS)
+
+
+class _StartTimer:
+    """The last attribute of a worker's process, which is unpickled after the dataset."""
+
+    def __init__(self, telemetry_fd: int) -> None:
+        self._fd, self._began_ns = telemetry_fd, time.monotonic_ns()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _record_start, (reduction.DupFd(self._fd), self._began_ns)
+
+
+@guarded(WORKER_SIGNALS)
+def _record_start(descriptor: Any, began_ns: int) -> None:
+    with closing(TelemetryPage(fd := descriptor.detach())) as page:
+        page[Word.WORKER_START_NS] = max(page[Word.WORKER_START_NS], time.monotonic_ns() - began_ns)
+    os.close(fd)
 
 
 def _run_worker(loop: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:

@@ -153,3 +153,16 @@ def test_account_of_a_new_launch_is_empty(tmp_path: Path) -> None:
     account = Account.read(tmp_path / "none.jsonl", "now", 5.0)
     assert account == Account(5.0)
     assert account.rows(5.0, 0)["incidents"] == 0
+
+
+@pytest.mark.parametrize(
+    ("start_s", "end"),
+    [
+        (0.2, "0 steps recomputed."),
+        (3.14, 'workers took 3.1 s to start, which multiprocessing_context="fork" avoids.'),
+    ],
+)
+def test_the_line_says_what_the_slowest_loader_workers_have_cost(start_s: float, end: str) -> None:
+    phases = (0, Phases(worker_start_s=0.1)), (1, Phases(worker_start_s=start_s))
+    failed = replace(incident(MEMORY), phases=phases)
+    assert make_record(failed, heard_ns=1, closed_ns=2, one_host=True).line.endswith(end)

@@ -64,6 +64,33 @@ def test_only_the_parent_ends_a_worker(monkeypatch, method):
     assert worker.exitcode == 0
 
 
+TIMED = """
+import sys, time, types
+import torch
+from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
+from ftrain.runtime.state.data import worker_signals
+if __name__ == "__main__":
+    context = types.SimpleNamespace(telemetry_fd=TelemetryPage.create())
+    worker_signals.launch_context = worker_signals.launcher = lambda: context
+    worker_signals.protect_unforked_workers()
+    began_s = time.monotonic()
+    list(torch.utils.data.DataLoader(range(2), num_workers=1, multiprocessing_context=sys.argv[1]))
+    recorded_ns = TelemetryPage(context.telemetry_fd)[Word.WORKER_START_NS]
+    print(recorded_ns / 1e9, time.monotonic() - began_s)
+else:
+    time.sleep(1)  # stands for slow imports
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_a_worker_that_is_not_forked_records_how_long_its_start_took(tmp_path, method):
+    (tmp_path / "train.py").write_text(TIMED)
+    shown = subprocess.check_output([sys.executable, "train.py", method], cwd=tmp_path, timeout=120)
+    recorded_s, elapsed_s = map(float, shown.split())
+    assert recorded_s == 0 if method == "fork" else 1 <= recorded_s <= elapsed_s
+
+
 SPAWNED = """
 import multiprocessing.forkserver, subprocess, sys
 import torch, ftrain
