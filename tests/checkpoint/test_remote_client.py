@@ -8,6 +8,7 @@ import select
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -317,8 +318,10 @@ def test_it_takes_what_training_leaves(tmp_path: Path) -> None:
     async def run() -> None:
         client = StoreClient(tmp_path.as_uri(), replace(QUICK, starvation_s=4 * S))
         await client.ask(StoreAskVersions(), 4 * S)  # on a busy machine little is left
-        tasks = os.listdir(f"/proc/{client.pid}/task")
-        nice = {os.getpriority(os.PRIO_PROCESS, int(task)) for task in tasks}
+        nice = set()
+        for task in os.listdir(f"/proc/{client.pid}/task"):
+            with suppress(ProcessLookupError):  # the request's thread may end meanwhile
+                nice.add(os.getpriority(os.PRIO_PROCESS, int(task)))
         assert nice == {19}
         command = Path(f"/proc/{client.pid}/cmdline").read_bytes()
         assert tmp_path.name.encode() not in command  # a URI may hold secrets

@@ -15,7 +15,7 @@ def fail(*arguments):
 @pytest.fixture
 def config():
     omega = pytest.importorskip("omegaconf").OmegaConf
-    omega.register_new_resolver("own", lambda lr: f"/b/{lr}")
+    omega.register_resolver("own", lambda lr: f"/b/{lr}")
     yield omega.create(
         {"lr": 1, "twin": "${lr}", "out_dir": "${own:${lr}}", "out_file": "/a/${lr}"}
     )
