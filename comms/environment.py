@@ -408,6 +408,11 @@ def variable(name: str) -> str:
     return os.environ.get(name, "")
 
 
+def has_lazy_imports() -> bool:
+    """Whether ``PYTHON_LAZY_IMPORTS`` makes all imports of a script lazy."""
+    return sys.version_info >= (3, 15) and os.environ.get("PYTHON_LAZY_IMPORTS") == "all"
+
+
 def default_run_dir(name: str) -> str:
     """``./ftrain-runs/<name>``, named after the script (without ``.py``) or the module."""
     return str(Path.cwd() / "ftrain-runs" / (name or "python"))

@@ -20,6 +20,7 @@ import torch
 from ftrain.checkpoint.device import StreamEvents, copy_to_host
 from ftrain.checkpoint.formats import codec
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
+from ftrain.checkpoint.formats.value_types import DICTS
 
 # Stands in for a number that is still on a GPU.  No float or int takes more bytes when packed.
 _WIDEST_NUMBER = 2**63
@@ -140,7 +141,7 @@ def _without_gpus(tree: object) -> object:
     """
     if isinstance(tree, torch.Tensor) and tree.is_cuda and tree.layout is torch.strided:
         return _BYTE.expand(tree.nbytes)
-    if isinstance(tree, dict):
+    if isinstance(tree, DICTS):
         return {key: _without_gpus(value) for key, value in tree.items()}
     if isinstance(tree, list | tuple) and tree and not isinstance(tree[0], int | float | str):
         return [_without_gpus(value) for value in tree]

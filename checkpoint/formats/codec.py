@@ -1,9 +1,10 @@
 """Small training state as bytes and back, without pickle.
 
 A tree is made of None, bool, int of any size, float (bit for bit), complex, str, bytes, list,
-tuple, set, frozenset, deque, dict with any of these as keys, OrderedDict, Counter, defaultdict,
-NumPy scalars, arrays and dtypes, dense and sparse tensors, torch dtypes, devices and sizes, and the
-types of value_types.py.  Other subclasses are refused: they would come back as something else.
+tuple, set, frozenset, deque, dict with any of these as keys, frozendict, OrderedDict, Counter,
+defaultdict, NumPy scalars, arrays and dtypes, dense and sparse tensors, torch dtypes, devices and
+sizes, and the types of value_types.py.  Other subclasses are refused: they would come back as
+something else.
 What is shared or aliased comes back as copies, and tensors come back without gradient.
 
 Encoded as msgpack: plain values as themselves, everything else as an array that begins with a tag.
@@ -54,6 +55,7 @@ class _Tag(IntEnum):
     COUNTER = 6
     DEQUE = 7
     DEFAULT_DICT = 8
+    FROZEN_DICT = 9
     BIG_INT = 10  # Ext: little-endian two's complement
     COMPLEX = 11  # Ext: two float64
     SURROGATES = 12  # Ext: a str that UTF-8 refuses
@@ -81,6 +83,7 @@ _DICTS: dict[type, _Tag] = {
     dict: _Tag.DICT,
     OrderedDict: _Tag.ORDERED_DICT,
     Counter: _Tag.COUNTER,
+    value_types.FrozenDict: _Tag.FROZEN_DICT,
 }
 _VERBATIM = frozenset({type(None), bool, float, bytes})
 _AS_THEY_ARE = _VERBATIM | {int, str}
@@ -645,6 +648,7 @@ _CONTAINERS: dict[Any, Callable[[Iterable[Any]], Any]] = {
     _Tag.DICT: _decode_dict,
     _Tag.ORDERED_DICT: lambda items: OrderedDict(_decode_dict(items)),
     _Tag.COUNTER: lambda items: Counter(_decode_dict(items)),
+    _Tag.FROZEN_DICT: lambda items: value_types.FrozenDict(_decode_dict(items)),
 }
 _LEAVES: dict[Any, Callable[..., Any]] = {
     _Tag.ARRAY: _decode_array,

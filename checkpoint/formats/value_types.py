@@ -6,6 +6,7 @@ has defined already.  Nothing that it names is imported, and no constructor of s
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
 import random
 import sys
@@ -29,6 +30,14 @@ import msgspec
 
 from ftrain.comms.errors import StateError
 
+FrozenDict: type[dict[Any, Any]] = vars(builtins).get("frozendict") or type(
+    "frozendict", (dict,), {}
+)
+"""Python 3.15's ``frozendict``, which is no subclass of ``dict``.  On 3.14 it is a stand-in."""
+
+DICTS = (dict, FrozenDict)
+"""For code that reads a user's dict, and does not write to it."""
+
 FACTORIES: dict[str, Any] = {"None": None} | {
     kind.__name__: kind
     for kind in (bool, int, float, str, list, tuple, set, dict, deque, Counter, OrderedDict)
@@ -37,6 +46,15 @@ FACTORIES: dict[str, Any] = {"None": None} | {
 
 _BIT_GENERATORS = ("MT19937", "PCG64", "PCG64DXSM", "Philox", "SFC64")
 _zone_names = cache(available_timezones)
+
+
+def dict_base(value: object) -> type[dict[Any, Any]] | None:
+    """``dict`` or ``frozendict``, whose methods read ``value`` without running a subclass's code.
+
+    None for a value that is neither.
+    """
+    kind = type(value)
+    return dict if issubclass(kind, dict) else FrozenDict if issubclass(kind, FrozenDict) else None
 
 
 def take_apart(value: Any) -> tuple[str, Any] | None:

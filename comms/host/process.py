@@ -246,7 +246,11 @@ def python_command() -> list[str]:
     not shadow the standard library's), unless that is where ftrain itself is run from."""
     root = Path(__file__).parents[2].resolve().parent  # contains the package ftrain
     first = Path(sys.path[0] or ".").resolve()
-    return [sys.executable] if first == root else [sys.executable, "-P"]
+    options = [] if first == root else ["-P"]
+    # PYTHON_LAZY_IMPORTS is meant for the script.  torch can't be imported under it.
+    if getattr(sys.flags, "lazy_imports", 0) > 0 or "lazy_imports" in sys._xoptions:
+        options += ("-X", "lazy_imports=normal")
+    return [sys.executable, *options]
 
 
 def start_module(

@@ -57,6 +57,8 @@ If you write the training loop yourself, add a Session to it:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command; returns its exit code. Errors are one message on standard error."""
     tokens = list(sys.argv[1:] if argv is None else argv)
+    if sys.version_info >= (3, 15):
+        sys.set_lazy_imports("normal")  # PYTHON_LAZY_IMPORTS is meant for the script
     try:
         code = _dispatch(tokens)
         sys.stdout.flush()

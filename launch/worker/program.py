@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 
+from ftrain.comms.environment import has_lazy_imports
 from ftrain.launch.common.cluster.devices import bind_to_numa_node
 
 BOOTSTRAP_FILES = (__file__, runpy.__file__, "<frozen runpy>")  # of the frames above the script
@@ -29,6 +30,9 @@ class Program:
 def execute(program: Program) -> None:
     """Run it to its end; raises what it raises."""
     bind_to_numa_node()
+    if sys.version_info >= (3, 15) and has_lazy_imports():  # python_command() has turned them off
+        sys._xoptions.pop("lazy_imports", None)  # multiprocessing would pass it on
+        sys.set_lazy_imports("all")
     if program.module:
         _run_module(program)
     else:

@@ -7,6 +7,7 @@ and their users, import torch.
 The running program, whose form depends on the Python version:
 
 - ``modules.py``: which Python modules are the script's own.
+- ``lazy_imports.py``: the globals whose ``lazy import`` has not run yet.
 - ``frames.py``: the script's frames on the stack, and their variables.
 - ``bytecode.py``: everything that is read from bytecode.
 - ``source.py``: the parser, and an index of a file's names.

@@ -16,6 +16,7 @@ from ftrain.comms.errors import StateError
 from ftrain.comms.host.source_files import is_own_file
 from ftrain.runtime.script.bytecode import code_in, imported_modules
 from ftrain.runtime.script.functions import closure_of
+from ftrain.runtime.script.lazy_imports import resolved
 from ftrain.runtime.script.objects import written_members
 
 
@@ -89,4 +90,5 @@ def class_definition(kind: type) -> list[object]:
 
 def _named(namespace: dict[str, Any], names: Iterable[str]) -> dict[str, Any]:
     # Special names are left out, because `__file__` would make any edit of the script count.
-    return {name: namespace[name] for name in names if name in namespace and name[:2] != "__"}
+    found = {name: namespace[name] for name in names if name in namespace and name[:2] != "__"}
+    return {name: resolved(value) for name, value in found.items()}

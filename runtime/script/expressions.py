@@ -15,6 +15,8 @@ from typing import Any
 
 import torch
 
+from ftrain.checkpoint.formats.value_types import dict_base
+from ftrain.runtime.script.lazy_imports import if_imported, is_unresolved
 from ftrain.runtime.script.plain_values import (
     NeedsCodeError,
     attribute_of,
@@ -101,7 +103,7 @@ class Evaluator:
             case ast.Constant(value):
                 return value
             case ast.Name(name):
-                return self._variables[name]
+                return _imported(self._variables[name])
             case ast.Attribute(holder, name):
                 return self._attribute(self._value(holder), name)
             case ast.Subscript(holder, key):
@@ -125,7 +127,7 @@ class Evaluator:
         raise NeedsCodeError(ast.unparse(node))
 
     def _attribute(self, owner: object, name: str) -> Any:
-        value = attribute_of(owner, name)
+        value = _imported(attribute_of(owner, name))
         is_counter = name in _STEP_COUNTERS and is_session(owner)
         return value - self._steps_back if is_counter else value
 
@@ -150,6 +152,12 @@ class Evaluator:
             if _is_true(value) == isinstance(node.op, ast.Or):
                 return value
         return self._value(node.values[-1])
+
+
+def _imported(value: object) -> Any:
+    if is_unresolved(found := if_imported(value)):
+        raise NeedsCodeError("a lazy import")
+    return found
 
 
 def _is_true(value: object) -> bool:
@@ -188,7 +196,7 @@ def _compare(sign: ast.cmpop, left: Any, right: Any) -> Any:
 
 def _contains(container: Any, value: Any) -> bool:
     # A search in a dict compares only the keys, so its values may be anything.
-    if isinstance_of(container, dict) and has_plain_operators(container):
+    if dict_base(container) and has_plain_operators(container):
         container = list(container)
     elif is_config(container) and isinstance(container, Mapping):
         container = config_keys(container)

@@ -3,7 +3,8 @@
 The fork server can run these imports in advance, because nothing before them affects them.  The
 *scan* reads the statements in order, and follows imports into the script's own modules.  It *ends*
 at the first statement that could affect a later import: anything but an import, a definition, or a
-constant assigned to an environment variable.
+constant assigned to an environment variable.  A lazy import is never run in advance, and a
+statement that may resolve one ends the scan.
 
 The rest of the script's code is still *searched* for top-level imports and for writes to the
 environment, so that the fork server can tell what else is safe to import early.  An editable
@@ -19,11 +20,12 @@ import os
 import re
 import sys
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
+from ftrain.comms.environment import has_lazy_imports
 from ftrain.comms.host.source_files import FileStamp, is_installed, is_library_file, stamp_file
 from ftrain.runtime.script.guesses import StartGuesses
 from ftrain.runtime.script.source import parse
@@ -110,6 +112,8 @@ class ScriptScanner:
         self._read_bytes = 0
         self._replayed: set[ast.AST] = set()
         self._used: dict[str, None] = {}
+        self._lazy_names: set[str] = set()  # the variables that lazy imports have bound
+        self._lazy_modules: dict[str, Collection[str] | None] = {}  # each module's; None: unknown
 
     def start(self) -> None:
         """Fill ``found.statements`` with the statements that the fork server may run in advance.
@@ -211,7 +215,10 @@ class ScriptScanner:
         for node in block:
             if isinstance(node, ast.Import | ast.ImportFrom):
                 for statement in _imports(node, package):
-                    self._follow_import(statement)
+                    self._follow_import(statement, is_lazy=self._is_lazy(node, statement, name))
+            elif any(_mentions(target, {"__lazy_modules__"}) for target in _targets(node)):
+                self._lazy_modules[name] = _listed_modules(node)
+                self._ended |= not _is_definition(node)
             elif isinstance(node, ast.If) and (taken := _known_condition(node, name)) is not None:
                 self._follow_block(node.body if taken else node.orelse, name, package)
             elif isinstance(node, ast.Try):
@@ -220,18 +227,31 @@ class ScriptScanner:
             elif not self._ended and (assignment := _constant_assignment(node)):
                 self.found.statements.append(assignment)
                 self._replayed.update(ast.walk(node))
-            elif not _is_definition(node):
+            elif not _is_definition(node) or _mentions(node, self._lazy_names):
                 self._ended = True
 
-    def _follow_import(self, statement: Import) -> None:
+    def _is_lazy(self, node: ast.Import | ast.ImportFrom, statement: Import, name: str) -> bool:
+        """Whether an import of the module ``name`` may be lazy.  If so, it notes its variables."""
+        # Importing a variable that is lazy in another of the script's modules resolves it.
+        self._ended |= not self._lazy_names.isdisjoint(statement.names)
+        listed = self._lazy_modules.get(name, ())
+        is_listed = hasattr(sys, "lazy_modules") and (listed is None or statement.module in listed)
+        if is_lazy := bool(getattr(node, "is_lazy", False)) or is_listed or has_lazy_imports():
+            self._lazy_names.update(a.asname or a.name.partition(".")[0] for a in node.names)
+        return is_lazy
+
+    def _follow_import(self, statement: Import, *, is_lazy: bool = False) -> None:
         top = statement.module.partition(".")[0]
         spec = next(_find_specs(top), None)
         if spec is not None and self._is_own(spec):
+            self._ended |= is_lazy  # so that its files are only searched
             for name in statement.names or ("",):
                 for found in _find_specs(f"{statement.module}.{name}".rstrip(".")):
                     self._follow_spec(found, found.name)
         elif top in sys.stdlib_module_names:
             return
+        elif is_lazy:
+            self.found.later_packages.add(top)
         elif spec is None or self._ended or self._requires_own_code(top):
             self._ended = True
             self.found.later_packages.add(top)
@@ -322,6 +342,26 @@ def _imports(node: ast.Import | ast.ImportFrom, package: str) -> list[Import]:
     base = parts[: len(parts) - node.level + 1] if node.level else []
     module = ".".join(part for part in (*base, node.module) if part)
     return [Import(module, tuple(alias.name for alias in node.names))]
+
+
+def _targets(node: ast.stmt) -> list[ast.expr]:
+    if isinstance(node, ast.AnnAssign | ast.AugAssign):
+        return [node.target]
+    return node.targets if isinstance(node, ast.Assign) else []
+
+
+def _mentions(node: ast.AST, names: Collection[str]) -> bool:
+    return bool(names) and any(last_name(part) in names for part in ast.walk(node))
+
+
+def _listed_modules(node: ast.stmt) -> Collection[str] | None:
+    """The names in an assignment to ``__lazy_modules__``; None unless they are all written out."""
+    match node:
+        case ast.Assign(value=value) | ast.AnnAssign(value=value):
+            if isinstance(value, ast.List | ast.Tuple | ast.Set):
+                names = [str(one.value) for one in value.elts if isinstance(one, ast.Constant)]
+                return names if len(names) == len(value.elts) else None
+    return None
 
 
 def _known_condition(node: ast.If, module_name: str) -> bool | None:

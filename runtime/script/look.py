@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
@@ -194,7 +195,7 @@ def is_plain(value: object) -> bool:
     script defines.  Iterators, classes, and subclasses of tuple, dict, list or tensor give False.
     """
     kind = type(value)
-    if is_atom(value) or issubclass(kind, type | tuple | dict | list | torch.Tensor):
+    if is_atom(value) or issubclass(kind, (type, tuple, *DICTS, list, torch.Tensor)):
         return False
     known = issubclass(kind, SimpleNamespace | Namespace)
     own = known or (is_scripts(module_of(kind)) and not defines(kind, "__next__"))

@@ -13,7 +13,9 @@ from typing import Any
 import numpy as np
 import torch
 
-CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+from ftrain.checkpoint.formats.value_types import DICTS, FrozenDict, dict_base
+
+CONTAINERS: tuple[type, ...] = (dict, list, tuple, set, frozenset, deque, FrozenDict)
 GENERATORS = (
     random.Random,
     torch.Generator,
@@ -90,7 +92,7 @@ def items(value: Any, limit: int) -> tuple[int, list[Any]]:
         return len(value), list(value[:limit])
     for base in CONTAINERS:
         if issubclass(kind, base):
-            every = dict.values(value) if base is dict else vars(base)["__iter__"](value)
+            every = vars(base)["values" if base in DICTS else "__iter__"](value)
             return vars(base)["__len__"](value), list(islice(every, limit))
     return 0, []
 
@@ -104,8 +106,8 @@ def keyed_items(value: Any, limit: int) -> tuple[int, list[tuple[Any, Any]]]:
     kind = type(value)
     if kind is list or kind is tuple:
         return len(value), list(enumerate(value[:limit]))
-    if issubclass(kind, dict):
-        return dict.__len__(value), list(islice(dict.items(value), limit))
+    if base := dict_base(value):
+        return base.__len__(value), list(islice(base.items(value), limit))
     count, first = items(value, limit)
     return count, [] if issubclass(kind, (set, frozenset)) else list(enumerate(first))
 

@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from ftrain.checkpoint.formats.value_types import DICTS, dict_base
 from ftrain.runtime.script.objects import (
     ATOMS,
     CONTAINERS,
@@ -101,8 +102,8 @@ def is_plain_data(value: object) -> bool:
         if len(pending) > _ITEMS_MAX or not has_plain_operators(part):
             return False
         pending += items(part, _ITEMS_MAX)[1]
-        if isinstance_of(part, dict):
-            pending += dict.keys(part)  # type: ignore[arg-type]
+        if base := dict_base(part):
+            pending += base.keys(part)  # type: ignore[arg-type]
     return True
 
 
@@ -198,9 +199,9 @@ def _fallback_attribute(owner: Any, name: str) -> Any:
     definer, fallback = _member(type(owner), "__getattr__")
     if definer is None:
         raise AttributeError(name)
-    if definer is torch.nn.Module or fallback is dict.get:
+    if definer is torch.nn.Module or any(fallback is base.get for base in DICTS):
         return fallback(owner, name)
-    if fallback is dict.__getitem__:
+    if any(fallback is base.__getitem__ for base in DICTS):
         return item_of(owner, name)
     raise NeedsCodeError(name)
 

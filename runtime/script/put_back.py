@@ -20,7 +20,13 @@ from typing import Any
 import numpy as np
 import torch
 
-from ftrain.checkpoint.formats.value_types import attributes_of, class_kind, set_attributes
+from ftrain.checkpoint.formats.value_types import (
+    DICTS,
+    FrozenDict,
+    attributes_of,
+    class_kind,
+    set_attributes,
+)
 
 _GENERATORS = (random.Random, torch.Generator, np.random.RandomState, np.random.Generator)
 
@@ -89,7 +95,7 @@ class HeldValue:
         It returns the object that the script should use from now on:
 
         - ``live``, overwritten in place, with its items restored in the same way;
-        - for a tuple, a new tuple of the restored items;
+        - for a tuple or a frozendict, a new one of the restored items;
         - ``saved``, if ``live`` is not the object that this ``HeldValue`` was created with, is
           immutable, has another type, or is a NumPy array of another shape.
         """
@@ -98,6 +104,8 @@ class HeldValue:
         children = self.merged(_children(live), _children(saved))
         if isinstance(live, tuple):
             return getattr(live, "_make", type(live))(list(children.values()))
+        if type(live) is FrozenDict:
+            return FrozenDict(children)
         if not _is_mutable(live) or (isinstance(live, np.ndarray) and live.shape != saved.shape):
             return saved
         if isinstance(live, list | deque):
@@ -144,7 +152,7 @@ def _children(value: Any) -> dict[Any, Any]:
 
     It is empty unless ``value`` is a dict, list, tuple, deque or record.
     """
-    if isinstance(value, dict):
+    if isinstance(value, DICTS):
         return dict(value)
     if isinstance(value, list | tuple | deque):
         return dict(enumerate(value))

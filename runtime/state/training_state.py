@@ -30,6 +30,7 @@ import torch
 
 from ftrain.checkpoint.formats.codec import Deferred, Item, decode_tree, encode_tree
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakened
 from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.base.notices import show_once
@@ -1260,8 +1261,8 @@ def _moved(values: Any, device: torch.device) -> Any:
     """
     if isinstance(values, torch.Tensor):
         return values.to(device) if values.dim() else values  # step counts stay on the CPU
-    if type(values) is dict:
-        return {key: _moved(value, device) for key, value in values.items()}
+    if type(values) in DICTS:
+        return type(values)({key: _moved(value, device) for key, value in values.items()})
     if type(values) in (list, tuple):
         return type(values)([_moved(value, device) for value in values])
     return values

@@ -16,6 +16,7 @@ from typing import Any
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset
 
+from ftrain.checkpoint.formats.value_types import DICTS, dict_base
 from ftrain.comms.errors import ConfigError
 from ftrain.configs.parser.keys import nearest
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects
@@ -196,8 +197,8 @@ def _reachable(roots: Iterable[Any]) -> list[Any]:
         if depths.get(id(value), _DEPTH_MAX + 1) <= depth or issubclass(kind, _NOT_SEARCHED):
             continue
         found[id(value)], depths[id(value)] = value, depth
-        if issubclass(kind, dict | list | tuple):
-            items = dict.values(value) if issubclass(kind, dict) else value
+        if issubclass(kind, (*DICTS, list, tuple)):
+            items = base.values(value) if (base := dict_base(value)) else value
             are_tokens = issubclass(kind, list) and value and type(value[0]) in (int, float)
             if len(items) <= _ITEMS_MAX and not are_tokens:
                 pending += ((one, depth) for one in items)

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from ftrain.checkpoint.device import fork_rng
+from ftrain.checkpoint.formats.value_types import DICTS
 
 SCHEDULES = {"gpipe": "ScheduleGPipe", "1f1b": "Schedule1F1B"}
 LossFunction = Callable[[Any, Tensor], Tensor]
@@ -215,8 +216,8 @@ def map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
         return function(value)
     if not tensors_in(value):
         return value
-    if type(value) is dict:
-        return {key: map_tensors(function, item) for key, item in value.items()}
+    if type(value) in DICTS:
+        return type(value)({key: map_tensors(function, item) for key, item in value.items()})
     if type(value) in (tuple, list) or hasattr(value, "_make"):  # a named tuple has _make
         return getattr(value, "_make", type(value))([map_tensors(function, v) for v in value])
     return value

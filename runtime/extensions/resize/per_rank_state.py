@@ -14,6 +14,7 @@ import msgspec
 import torch.distributed as dist
 import xxhash
 
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.checkpoint.tensors import Changes
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.patching.catalog import RESIZE_WARNING
@@ -106,8 +107,8 @@ def _partial_sums(tree: Any) -> Iterator[str]:
     if type(tree) is dict and "ftrain.nested" in tree:
         if any(kind == "Partial" for kind, _ in tree["like"].get("placements", ())):
             yield f"{tree['ftrain.nested']} is a DTensor of partial sums"
-    elif type(tree) in (dict, list, tuple):
-        for child in tree.values() if type(tree) is dict else tree:
+    elif type(tree) in (*DICTS, list, tuple):
+        for child in tree.values() if type(tree) in DICTS else tree:
             yield from _partial_sums(child)
 
 

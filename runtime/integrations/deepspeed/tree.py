@@ -19,6 +19,7 @@ import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree, is_plain
 from ftrain.checkpoint.formats.dtypes import item_bytes
+from ftrain.checkpoint.formats.value_types import DICTS, FrozenDict
 from ftrain.comms.errors import CorruptionError, StateError
 
 _MARK = "\0ftrain"  # first item of a tuple that stands for something else
@@ -69,8 +70,8 @@ class Folder:
             raise StateError(f"{self._path(steps)} is nested too deeply, or contains itself")
         if isinstance(value, torch.Tensor):
             return (_MARK, "tensor", self._leaf(value, steps))
-        if kind in (dict, OrderedDict, defaultdict):
-            make = OrderedDict if kind is OrderedDict else dict
+        if kind in (*DICTS, OrderedDict, defaultdict):
+            make = dict if kind is defaultdict else kind
             return make((k, self._fold(v, (*steps, k), depth + 1)) for k, v in value.items())
         if kind in (list, tuple):
             if kind is tuple and value and type(value[0]) is str and value[0] == _MARK:
@@ -141,6 +142,8 @@ def _unfold(value: Any, tensors: _Tensors) -> Any:
         for key in value:
             value[key] = _unfold(value[key], tensors)
         return value
+    if kind is FrozenDict:
+        return FrozenDict(_unfold(dict(value), tensors))
     if kind is list:
         return [_unfold(item, tensors) for item in value]
     if kind is not tuple:

@@ -235,7 +235,7 @@ def _values_of(
                 yield Item((optimizer, "state", fqn, key), value=rest)
     for number, group in enumerate(groups):
         for key, value in group.items():
-            yield Item((optimizer, "param_groups", number, key), value=value)
+            yield Item((optimizer, "param_groups", number, key), value=exported(value))
 
 
 def _model_parts(version: WholeVersion, model: str) -> Iterator[tuple[Source, list[PartPlace]]]:

@@ -34,6 +34,7 @@ from ftrain.runtime.script.flow.program import mutates
 from ftrain.runtime.script.frames import local_names, local_variables
 from ftrain.runtime.script.functions import closure_of
 from ftrain.runtime.script.guesses import Rules, words
+from ftrain.runtime.script.lazy_imports import is_unresolved
 from ftrain.runtime.script.loop import loops_around
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import attributes, class_members, class_name, classes, module_of
@@ -303,8 +304,9 @@ class Names:
             yield _Library((f"builtins.{name}",)) if name in vars(builtins) else _ANYTHING
         elif home is file.tree or is_live:
             value = (self.module if home is file.tree else self.live).get(name)
-            yield from self._live(value)
-            bindings = self._pending(bindings, home, is_unset=value is None)
+            if not is_unresolved(value):  # else the import statement says what it will be
+                yield from self._live(value)
+                bindings = self._pending(bindings, home, is_unset=value is None)
         for binding in bindings:
             yield from self._deeper()._bound(binding)
 

@@ -45,7 +45,7 @@ _COLLECTIVES = {"all_reduce", "reduce", "broadcast", "all_gather", "all_gather_o
 _CREATORS = {
     *("list", "dict", "set", "deque", "defaultdict", "OrderedDict", "Counter", "float", "int"),
     *("SimpleNamespace", "Namespace", "parse_args", "field", "tensor", "array", "clone"),
-    *("zeros", "ones", "empty", "full", "zeros_like", "ones_like", "empty_like"),
+    *("zeros", "ones", "empty", "full", "zeros_like", "ones_like", "empty_like", "frozendict"),
 }
 
 

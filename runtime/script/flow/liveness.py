@@ -258,7 +258,7 @@ class Liveness:
             self._read(node.value, scope, seen)
             self._set(node.target, scope, seen)
         elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
-            parts = [node.key, node.value] if isinstance(node, ast.DictComp) else [node.elt]
+            parts = (part for part in ast.iter_child_nodes(node) if isinstance(part, ast.expr))
             self._block([*node.generators, *parts], scope, seen)
         elif isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant):
             names = self._program.names(node.value, scope)

@@ -30,6 +30,7 @@ import torch
 import xxhash
 from torch.utils.data import Dataset, IterableDataset
 
+from ftrain.checkpoint.formats.value_types import dict_base
 from ftrain.runtime.script.guesses import Rules
 
 _BYTES_MAX = 10**9  # of arrays and text, of tables, and of files, each
@@ -173,8 +174,8 @@ class _Reader:
         # The methods of the base classes are called, because a subclass's are the user's code.
         if kind is list or kind is tuple:
             self._sequence(value, name)
-        elif issubclass(kind, dict):
-            self._mapping(dict.items(value))
+        elif mapping := dict_base(value):
+            self._mapping(mapping.items(value))
         elif issubclass(kind, np.ndarray | np.generic):
             self._array(np.asarray(value), name)
         elif kind is torch.Tensor or kind is torch.nn.Parameter:
@@ -374,8 +375,8 @@ class _Reader:
 
         Other entries are skipped, because ftrain compares them with the rest of the program.
         """
-        is_dict = issubclass(type(settings), dict)
-        entries = dict(dict.items(settings)) if is_dict else _attributes(settings)
+        base = dict_base(settings)
+        entries = dict(base.items(settings)) if base else _attributes(settings)
         for name in sorted(name for name in entries if type(name) is str):
             value = entries[name]
             if Rules.DATA_ATTRIBUTE.search(name) and issubclass(type(value), str | PurePath):

@@ -17,6 +17,7 @@ import torch
 import xxhash
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset
 
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.state.data.parts import DataParts
 
@@ -81,7 +82,7 @@ def _entries(holder: Any, index: int, depth: int) -> tuple[list[Any], bool]:
     found: list[Any] = []
     size, attributes = size_of(holder), getattr(holder, "__dict__", {})
     for name, value in sorted(attributes.items()) if depth < _DEPTH_MAX else ():
-        columns = list(islice(value.values(), _ENTRIES)) if type(value) is dict else [value]
+        columns = list(islice(value.values(), _ENTRIES)) if type(value) in DICTS else [value]
         if type(value) is tuple and len(value) != size:  # as in TensorDataset
             columns = list(value[:_ENTRIES])
         for column in () if Rules.PROCESS_ATTRIBUTE_IN_SUMMARY.search(name) else columns:
@@ -250,7 +251,7 @@ def _items(value: Any, is_dataset: bool) -> list[Any]:
     """What is looked at inside ``value``."""
     if type(value) in (list, tuple):
         return [len(value), *(value[index] for index in probed_places(len(value)))]
-    if type(value) is dict:
+    if type(value) in DICTS:
         return list(islice(value.values(), _ENTRIES))
     if _from_hugging_face(value):
         if hasattr(type(value), "to_pylist"):  # an Arrow table

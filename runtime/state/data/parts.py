@@ -21,6 +21,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.comms.errors import StateError
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.guesses import Rules
@@ -408,8 +409,8 @@ def _inner_parts(path: str, part: Any) -> Iterator[tuple[str, Any]]:
             continue
         if isinstance(part, DataLoader) and name == "_iterator":
             continue
-        if type(value) in (list, tuple, dict):
-            items = value.values() if isinstance(value, dict) else value
+        if type(value) in (list, tuple, *DICTS):
+            items = value.values() if isinstance(value, DICTS) else value
             # Only the first item is examined: the container may hold millions of samples.
             if name in Rules.DATA_PART_LISTS or _is_part(next(iter(items), None)):
                 yield from ((f"{path}.{name}.{number}", item) for number, item in enumerate(items))
@@ -443,10 +444,10 @@ def _is_counter_or_indices(value: Any) -> bool:
     pending, items = [value], 0
     while pending and items <= _ATTRIBUTE_BUDGET.items:
         one = pending.pop()
-        if type(one) in (list, tuple, dict):
+        if type(one) in (list, tuple, *DICTS):
             items += len(one)
             if items <= _ATTRIBUTE_BUDGET.items:
-                pending.extend(one.items() if isinstance(one, dict) else one)
+                pending.extend(one.items() if isinstance(one, DICTS) else one)
         elif type(one) is np.ndarray and one.dtype.kind in "iuf":
             items += one.size
         elif type(one) is torch.Tensor and one.is_cpu and one.layout is torch.strided:

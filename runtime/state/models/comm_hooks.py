@@ -12,8 +12,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.formats.header import SMALL_BYTES_MAX
-from ftrain.checkpoint.formats.value_types import attributes_of, set_attributes
+from ftrain.checkpoint.formats.value_types import DICTS, FrozenDict, attributes_of, set_attributes
 from ftrain.comms.errors import StateError
+from ftrain.runtime.script.put_back import HeldValue
 
 _ERROR_FEEDBACK_BYTES_MAX = SMALL_BYTES_MAX // 2
 
@@ -37,6 +38,8 @@ class HookStates:
                 continue  # the saved run had no hook, or another one
             if hasattr(state, "load_state_dict"):
                 state.load_state_dict(saved)
+            elif type(state) is FrozenDict:  # only what it holds can have changed
+                HeldValue(state).refill(state, FrozenDict(saved))
             elif isinstance(state, dict):
                 state.update(saved)
             elif isinstance(state, list):
@@ -75,7 +78,7 @@ class HookStates:
             state = dict(enumerate(state))
         return {
             key: value
-            for key, value in (state if isinstance(state, dict) else attributes_of(state)).items()
+            for key, value in (state if isinstance(state, DICTS) else attributes_of(state)).items()
             if (number, key) not in self._skipped
             and not (callable(value) or isinstance(value, dist.ProcessGroup))
         }

@@ -20,7 +20,13 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.formats.codec import DEPTH_MAX, Deferred, Named, is_plain
-from ftrain.checkpoint.formats.value_types import attributes_of, defined_class, set_attributes
+from ftrain.checkpoint.formats.value_types import (
+    DICTS,
+    FrozenDict,
+    attributes_of,
+    defined_class,
+    set_attributes,
+)
 from ftrain.checkpoint.tensors import Changes, StateTensor, weakened
 from ftrain.comms.errors import RestoreLimitError, StateError
 from ftrain.runtime.state.optimizers.replication import own_holding
@@ -41,7 +47,7 @@ _TENSOR_BYTES_MIN = 4096
 _TENSOR, _OBJECT = "ftrain.nested", "ftrain.object"  # keys of the dicts that stand for them
 _PARAMETER = "ftrain.parameter"
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes})
-_DICTS = (dict, OrderedDict, defaultdict)
+_DICTS = (*DICTS, OrderedDict, defaultdict)
 _LIBRARIES = (sys.stdlib_module_names - {"__main__"}) | {"torch", "numpy", "ftrain"}
 _PICKLING = ("__new__", "__reduce__", "__reduce_ex__", "__getstate__")
 
@@ -359,7 +365,7 @@ def is_changed(saved: Any) -> bool:
 
 def exported(saved: Any) -> Any:
     """A saved value for other programs: objects as dicts, and None for what was taken out."""
-    if type(saved) is dict:
+    if type(saved) in DICTS:  # torch.load() refuses a frozendict
         if _TENSOR in saved:
             return None
         saved = {key: value for key, value in saved.items() if key != _OBJECT}
@@ -402,6 +408,8 @@ def mapped(value: Any, function: Callable[[int, Any, Any], Any]) -> Any:
         return value
     if isinstance(value, tuple):
         return tuple.__new__(type(value), [changed.get(*one) for one in enumerate(value)])
+    if type(value) is FrozenDict:
+        return FrozenDict(value | changed)
     if isinstance(value, dict | list | deque):
         made: Any = copy(value)
         for key, new in changed.items():

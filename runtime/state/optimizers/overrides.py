@@ -21,6 +21,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from ftrain.checkpoint.formats.codec import is_plain
+from ftrain.checkpoint.formats.value_types import DICTS, FrozenDict
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.script.functions import defining_module
 from ftrain.runtime.state.optimizers.fused_adam import is_fused_adam, load_scales, saved_scales
@@ -117,8 +118,8 @@ def inner_optimizers(name: str, outer: Optimizer) -> dict[str, Optimizer]:
 
 def _attributes(optimizer: Optimizer) -> Iterator[tuple[str, Any]]:
     for key, value in vars(optimizer).items():
-        if type(value) in (list, tuple, dict):  # numbered: keys may be parameters
-            items = value.values() if type(value) is dict else value
+        if type(value) in (list, tuple, *DICTS):  # numbered: keys may be parameters
+            items = value.values() if type(value) in DICTS else value
             yield from ((f"{key}{number}", item) for number, item in enumerate(items))
         else:
             yield key, value
@@ -233,6 +234,8 @@ def _alike(one: Any, other: Any) -> bool:
 def _replaced(tree: Any, replace: Callable[[Any], Any]) -> Any:
     if (replacement := replace(tree)) is not tree:
         return replacement
+    if type(tree) is FrozenDict:
+        return FrozenDict(_replaced(dict(tree), replace))
     if type(tree) in (dict, OrderedDict, defaultdict):
         made = copy(tree)
         made.clear()

@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.comms.errors import RestoreLimitError
 from ftrain.runtime.state.optimizers.optimizer_state import is_zero, kept_by
 from ftrain.runtime.state.optimizers.overrides import inner_optimizers
@@ -146,6 +147,6 @@ def per_rank_entries(state: Mapping[str, Any]) -> Iterator[tuple[str, tuple[list
 
 def _values(tree: Any) -> Any:
     """The tree with names in place of the references of nested.py, which differ by rank."""
-    if type(tree) is dict:
+    if type(tree) in DICTS:
         return tree.get("ftrain.nested") or {key: _values(value) for key, value in tree.items()}
     return [_values(value) for value in tree] if type(tree) in (list, tuple) else tree

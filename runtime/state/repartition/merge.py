@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.comms.errors import RestoreLimitError, StateError
 from ftrain.runtime.state.models.modules import buffers_of, has_extra_state, plain_path
 from ftrain.runtime.state.repartition.names import family
@@ -220,8 +221,8 @@ def _arrays_in(tree: Any) -> Iterator[bool]:
         yield tree.dim() > 0 and tree.is_floating_point()
     elif isinstance(tree, dict) and "ftrain.nested" in tree:
         yield bool(tree["like"]["shape"]) and tree["like"]["dtype"].is_floating_point
-    elif isinstance(tree, dict | list | tuple):
-        for child in tree.values() if isinstance(tree, dict) else tree:
+    elif isinstance(tree, (*DICTS, list, tuple)):
+        for child in tree.values() if isinstance(tree, DICTS) else tree:
             yield from _arrays_in(child)
 
 

@@ -38,6 +38,7 @@ from ftrain.runtime.script.functions import (
     is_set_by_class,
     mentioned_names,
 )
+from ftrain.runtime.script.lazy_imports import is_unresolved, resolved
 from ftrain.runtime.script.put_back import HeldValue
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import generator_digest, is_generator
@@ -162,6 +163,8 @@ class Kept:
 
     def add_global(self, module: str, variables: dict[str, Any], name: str) -> None:
         """Keep the global ``name`` of ``module``, whose dict of globals is ``variables``."""
+        if is_unresolved(variables.get(name)):
+            variables[name] = resolved(variables[name])
         access = partial(variables.__getitem__, name), partial(variables.__setitem__, name)
         self.add_variable(f"{module}:{name}", Place((module, name), *access))
 

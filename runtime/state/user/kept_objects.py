@@ -10,6 +10,7 @@ import sys
 from argparse import Namespace
 from collections.abc import Iterator
 from enum import Enum
+from itertools import repeat
 from types import FunctionType, SimpleNamespace
 from typing import Any
 
@@ -57,7 +58,7 @@ def can_store(value: Any, depth: int = 0) -> bool:
         inside = list(attributes(value).values())
     else:
         return not is_outside_site_packages(module_of(kind)) and take_apart(value) is not None
-    return depth > _BUDGET.depth or all(can_store(one, depth + 1) for one in inside)
+    return depth > _BUDGET.depth or all(map(can_store, inside, repeat(depth + 1)))
 
 
 def can_keep(value: Any) -> bool:

@@ -34,6 +34,7 @@ import xxhash
 from torch.nn import Module
 
 from ftrain.checkpoint.formats.codec import is_plain
+from ftrain.checkpoint.formats.value_types import DICTS, dict_base
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.runtime.script.budget import (
     ATOMS_PER_UNIT,
@@ -42,6 +43,7 @@ from ftrain.runtime.script.budget import (
     Budget,
 )
 from ftrain.runtime.script.functions import CODE, Globals, closure_scope, code_name, parts_of_code
+from ftrain.runtime.script.lazy_imports import is_unresolved
 from ftrain.runtime.script.modules import globals_of, is_scripts
 from ftrain.runtime.script.objects import (
     ATOMS,
@@ -121,6 +123,7 @@ class Holds(Flag):
     UNREAD = auto()  # more than the budget allows
     ITERATORS = auto()  # whose position can't be read
     INTEGERS = auto()  # or booleans
+    LAZY_IMPORT = auto()  # one that is not resolved yet
 
 
 @dataclass(slots=True, eq=False)
@@ -164,11 +167,11 @@ class Reading:
 
         Both readings must come from the same process.  The result is UNKNOWN in these cases:
 
-        - Either reading was left out.
+        - Either reading was left out, or this one is of an unresolved lazy import.
         - No difference was found, but a part was over the budget or is an unreadable iterator.
         - No difference was found so far, ``wait`` is False, and a sample is still on a GPU.
         """
-        if self.left_out or later.left_out:
+        if self.left_out or later.left_out or self.holds is Holds.LAZY_IMPORT:
             return Change.UNKNOWN
         if self.host_digest != later.host_digest or self.marks != later.marks:
             return Change.CHANGED
@@ -220,6 +223,7 @@ class Walker:
         self._skipped, self._budget, self._ignored = skipped, budget, ignored
         self._by_identity, self._follows_code, self._kept = by_identity, follows_code, kept
         self.generators: set[int] = set()  # the ids of those that it has read; see source_of()
+        self.unresolved: set[tuple[object, str]] = set()  # the lazy imports that it has passed over
         self._depth_max = min(budget.depth, _DEPTH_MAX)
         self._is_shared = allowance is not None
         self._allowance = allowance or Budget(work=_UNITS)
@@ -386,9 +390,9 @@ class Walker:
             self._reading.marks += () if plain else map(id, shown)
             return
         self._seen[id(value)] = value
-        if issubclass(type(value), dict):
+        if issubclass(type(value), DICTS) and (base := dict_base(value)):
             holds = self._reading.holds
-            keys = list(itertools.islice(dict.keys(value), len(shown)))
+            keys = list(itertools.islice(base.keys(value), len(shown)))
             if keys and all(type(key) is int and key > _ADDRESS_MIN for key in keys):
                 # These keys seem to come from id(), so another process has different ones.
                 self._reading.marks += keys
@@ -550,12 +554,17 @@ class Walker:
     def _namespace(self, value: Globals, depth: int) -> None:
         """Add the global variables in ``value`` to the current reading, unless it has them already.
 
-        Names that begin with ``_``, and variables that ``ftrain.keep`` saves, are not read.
+        Names that begin with ``_``, unresolved lazy imports, and variables that ``ftrain.keep``
+        saves are not read.
         """
         if id(held := value.variables) not in self._skipped and id(held) not in self._seen:
             self._spend(len(held) // ATOMS_PER_UNIT)
             public = {name: part for name, part in list(held.items()) if name[:1] != "_"}
-            self._open(held, self._unkept(held.get("__name__"), public), depth)
+            module = held.get("__name__")
+            for name in [name for name, part in public.items() if is_unresolved(part)]:
+                self.unresolved.add((module, name))
+                del public[name]
+            self._open(held, self._unkept(module, public), depth)
 
     def _unkept(self, owner: object, parts: dict[str, Any]) -> dict[str, Any]:
         kept = self._kept
@@ -564,6 +573,8 @@ class Walker:
     def _handle(self, value: Any, depth: int) -> None:
         self._reading.has_objects = True
         self._parts.append(class_name(type(value)))
+        if is_unresolved(value):
+            self._reading.holds |= Holds.LAZY_IMPORT
         try:
             self._reading.marks.append(Identity(value))
         except TypeError:  # it has no weak references; keep a number, or another may get its id

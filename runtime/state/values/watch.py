@@ -18,6 +18,7 @@ from typing import Any
 import torch
 import xxhash
 
+from ftrain.checkpoint.formats.value_types import FrozenDict
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.modules import globals_of
 from ftrain.runtime.script.objects import PARTS_MAX, attributes, class_members, classes, items
@@ -152,6 +153,8 @@ def item_views(value: Any) -> tuple[View, ...]:
         raise UnwatchableError
     if issubclass(kind := type(value), dict):
         return DICT_VIEWS
+    if issubclass(kind, FrozenDict):
+        return FrozenDict.keys, FrozenDict.values
     return (tuple,) if kind is list or kind is tuple else (_view_items,)
 
 

@@ -36,11 +36,13 @@ from typing import Any
 import torch
 import xxhash
 
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.runtime.extensions.checks.restart.generators import find_generators, state_holder
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach, Visits
 from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, look_at
 from ftrain.runtime.script.budget import ATOMS_PER_UNIT, Budget
+from ftrain.runtime.script.lazy_imports import is_unresolved
 from ftrain.runtime.script.look import Key, Look, is_metric, own_classes
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import (
@@ -93,6 +95,12 @@ class Role(Enum):
     STRUCTURE = auto()  # requires_grad, and the classes of the registered objects
     PROGRAM = auto()  # the command, the source files, the version of torch
     GENERATOR = auto()  # a random number generator that no other entry covers
+
+
+class Missing(Enum):
+    """Stands in an entry for a value that this process does not have yet."""
+
+    LAZY_IMPORT = auto()
 
 
 @dataclass(slots=True)
@@ -348,7 +356,7 @@ class _Entries:
 
     def _views_of(self, value: Any) -> tuple[View, ...]:
         views = self.walker.views_of(value)
-        if issubclass(type(value), dict) and not views:  # _split() looks into it all the same
+        if issubclass(type(value), DICTS) and not views:  # _split() looks into it all the same
             raise UnwatchableError
         return views
 
@@ -540,6 +548,7 @@ def _entries(look: Look, key: Key, value: Any) -> Iterable[Entry]:
     if is_metric(value):
         return ()
     home, name = key
+    value = Missing.LAZY_IMPORT if is_unresolved(value) else value
     if key in look.held:
         return (Entry(f"{home}.{name} of a library", Role.HELD, value, key),)
     label = f"{home}:{name}" if type(home) is str else f"{look.owners[home].label}.{name}"
@@ -560,9 +569,9 @@ def _split(entry: Entry, depth: int) -> Iterator[Entry]:
     item. So a timer that differs can be told from a counter in the same dict.
     """
     value = entry.value
-    if issubclass(type(value), dict) and depth < _SPLIT_BUDGET.depth:
+    if issubclass(type(value), DICTS) and depth < _SPLIT_BUDGET.depth:
         count, pairs = keyed_items(value, _SPLIT_BUDGET.width)
-        keys = list(dict.keys(value)) if count <= _SPLIT_BUDGET.width else []
+        keys = [key for key, _ in pairs] if count <= _SPLIT_BUDGET.width else []
         if keys and all(type(key) is str for key in keys):
             yield Entry(entry.label, entry.role, sorted(keys), entry.key, entry.item)
             for position, (key, part) in enumerate(pairs):

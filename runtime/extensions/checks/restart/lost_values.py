@@ -18,6 +18,7 @@ import torch
 
 from ftrain.runtime.extensions.checks.restart.inventory import (
     Entry,
+    Missing,
     Role,
     Stored,
     Taken,
@@ -228,6 +229,10 @@ class Suspects:
 
     def _judge(self, entry: Entry, now: Reading, then: Stored) -> Suspect | None:
         differs, trained = then.digest != short_digest(now), then.digest != then.first
+        if then.digest == digest_of(Missing.LAZY_IMPORT):
+            return None
+        if entry.value is Missing.LAZY_IMPORT:
+            return self._lazy_import(entry, now, then)
         if entry.role in (Role.VALUE, Role.DATA):
             return self._value(entry, now, then)
         note, limits = None, dict[str, Any]()
@@ -384,6 +389,15 @@ class Suspects:
             return None
         note = self._note(severity, finding, entry.item)
         return Suspect(note, entry.label, then.digest, digest, **limits)
+
+    def _lazy_import(self, entry: Entry, now: Reading, then: Stored) -> Suspect | None:
+        """Judge a variable whose lazy import only the saved process has resolved."""
+        name = self._script.name(entry.key)
+        if name is None or not self._script.may_change(name, from_elsewhere=False):
+            return None
+        # The source may mislead: `np.append(...)` reads like a change of `np`.
+        suspect = self._value(entry, now, then) if then.digest != then.first else None
+        return suspect and replace(suspect, if_rebuilt=None, if_unused=Severity.POSSIBLE)
 
     def _set_up(
         self, entry: Entry, now: Reading, then: Stored, name: Name, finding: Finding

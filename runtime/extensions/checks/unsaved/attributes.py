@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.formats.codec import Named
-from ftrain.checkpoint.formats.value_types import set_attributes
+from ftrain.checkpoint.formats.value_types import DICTS, set_attributes
 from ftrain.comms.errors import StateError
 from ftrain.runtime.base.process_group import Agreement
 from ftrain.runtime.base.stop_signals import STOPS
@@ -233,7 +233,7 @@ class TrainerAttributes:
         first = self._first[place.path].value if place.path in self._first else None
         # A container that the set-up has not made may stand for work that a new process repeats.
         is_own = self._search.is_holder if isinstance(first, dict | list | deque) else None
-        has_factories = isinstance(first, dict)
+        has_factories = isinstance(first, DICTS)
         storable = Storable(content, self._check, has_factories=has_factories, is_own=is_own)
         is_small = storable.tensor_bytes + storable.other_bytes <= room
         if storable.other_bytes > room:

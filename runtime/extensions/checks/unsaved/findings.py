@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.runtime.script.flow.analysis import STATE_METHODS, ScriptAnalysis
 from ftrain.runtime.script.flow.bookkeeping import Bookkeeping
 from ftrain.runtime.script.flow.by_name import names_time
@@ -228,5 +229,5 @@ def reset_values(samples: Sequence[Sample]) -> tuple[set[Key], set[Key]]:
 
 def _is_data(value: object) -> bool:
     """Whether ``value`` is plain data, and not a model, a file or another library's object."""
-    data = (int, float, str, tuple, list, dict, set, torch.Tensor, np.ndarray, np.generic)
+    data = (int, float, str, tuple, list, *DICTS, set, torch.Tensor, np.ndarray, np.generic)
     return value is None or issubclass(type(value), data) or module_of(type(value)) == "collections"

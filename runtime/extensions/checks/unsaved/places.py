@@ -15,6 +15,7 @@ import torch
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from ftrain.checkpoint.formats.value_types import DICTS, FrozenDict
 from ftrain.runtime.extensions.checks.unsaved.changes import Tensors
 from ftrain.runtime.extensions.checks.unsaved.storable import is_record
 from ftrain.runtime.script.budget import Budget
@@ -95,7 +96,7 @@ class Search:
     ) -> Iterator[Place]:
         self.holders[path] = holder
         for key, value in self._entries(holder):
-            in_container = isinstance(holder, dict | list | tuple)
+            in_container = isinstance(holder, (*DICTS, list, tuple))
             inner = f"{path}[{key!r}]" if in_container else f"{path}.{key}"
             kind = Kind.VALUE if type(value) in ATOMS else self._kind(value)
             if kind is not Kind.VALUE:
@@ -106,7 +107,7 @@ class Search:
                     self._objects.add(inner)
                 elif inner not in self._objects:
                     kind = Kind.VALUE
-            if kind is Kind.VALUE and isinstance(holder, tuple):
+            if kind is Kind.VALUE and isinstance(holder, (tuple, FrozenDict)):
                 continue
             yield Place(inner, path, holder, key, value, kind)
             opens = kind is Kind.HOLDER or (kind is Kind.TENSORS and _has_attributes(value))
@@ -114,7 +115,7 @@ class Search:
                 yield from self._inside(inner, value, seen, depth + 1, early)
 
     def _entries(self, holder: Any) -> Iterable[tuple[Any, Any]]:
-        if isinstance(holder, dict):
+        if isinstance(holder, DICTS):
             return [(key, value) for key, value in holder.items() if type(key) in (str, int)]
         if isinstance(holder, list | tuple):
             return list(enumerate(holder))
@@ -135,11 +136,11 @@ class Search:
             return Kind.TENSORS if trained and value.is_leaf else Kind.VALUE
         if isinstance(value, DataLoader):  # Accelerate's are loaders only by their __class__
             return None
-        if kind in (dict, list, tuple):
+        if kind in (*DICTS, list, tuple):
             inside = (
-                (value.values() if kind is dict else value) if len(value) <= _OBJECTS_MAX else ()
+                (value.values() if kind in DICTS else value) if len(value) <= _OBJECTS_MAX else ()
             )
-            objects = (one for one in inside if type(one) not in (dict, list, tuple))
+            objects = (one for one in inside if type(one) not in (*DICTS, list, tuple))
             held = any(self._kind(one) is not Kind.VALUE for one in objects if _may_be_object(one))
             return Kind.HOLDER if held else Kind.VALUE
         return self._known_kind(kind)

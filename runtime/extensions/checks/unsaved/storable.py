@@ -16,6 +16,7 @@ import torch
 
 from ftrain.checkpoint.formats.codec import encode_tree, is_plain
 from ftrain.checkpoint.formats.value_types import (
+    DICTS,
     attributes_of,
     class_kind,
     defined_class,
@@ -74,7 +75,7 @@ class Storable:
             raise UnstorableError("is nested too deeply, or contains itself")
         if isinstance(value, torch.Tensor):
             return self._tensor(value)
-        if kind in (dict, OrderedDict, Counter, defaultdict):
+        if kind in (*DICTS, OrderedDict, Counter, defaultdict):
             return self._dict(value, depth + 1)
         if kind in (list, tuple, set, frozenset):
             return kind(self._all(value, depth + 1))
@@ -186,9 +187,9 @@ def rebuilt(saved: Any, live: Any = None) -> Any:
         return type(saved)(map(rebuilt, saved))
     if type(saved) is deque:
         return deque(map(rebuilt, saved), saved.maxlen)
-    if not isinstance(saved, dict):
+    if not isinstance(saved, DICTS):
         return saved
-    there = live if isinstance(live, dict) else {}
+    there = live if isinstance(live, DICTS) else {}
     factory = getattr(live, "default_factory", None) if isinstance(live, defaultdict) else None
     content = {
         key: rebuilt(value, there[key] if key in there else factory and factory())
@@ -227,6 +228,6 @@ def holds_arrays(value: Any) -> bool:
         return bool(np.prod(value.shape) > 1)
     if is_record(type(value)):
         value = attributes_of(value)
-    if isinstance(value, dict | list | tuple | deque):
-        return any(map(holds_arrays, value.values() if isinstance(value, dict) else value))
+    if isinstance(value, (*DICTS, list, tuple, deque)):
+        return any(map(holds_arrays, value.values() if isinstance(value, DICTS) else value))
     return False

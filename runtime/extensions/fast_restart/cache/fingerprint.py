@@ -24,6 +24,7 @@ import torch
 import xxhash
 
 from ftrain.checkpoint.formats.codec import is_plain
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.comms.errors import StateError
 from ftrain.runtime.script.definitions import (
     class_definition,
@@ -33,6 +34,7 @@ from ftrain.runtime.script.definitions import (
     names_used_by,
     packages_imported_by,
 )
+from ftrain.runtime.script.lazy_imports import resolved
 
 _NUMBERS = frozenset({type(None), bool, int, float, complex})
 _PATH_CHARACTERS_MAX = 4096
@@ -90,7 +92,7 @@ class Fingerprint:
         self._hasher.update(data)
 
     def _add(self, value: Any) -> None:
-        kind = type(value)
+        kind = type(value := resolved(value))
         if kind in _NUMBERS or value is Ellipsis:
             self._write("number", repr(value).encode())
         elif kind is str or isinstance(value, PurePath):
@@ -120,7 +122,7 @@ class Fingerprint:
         kind = type(value)
         if kind is list:
             self._add_all("list", value)
-        elif kind in (dict, types.MappingProxyType):
+        elif kind in (*DICTS, types.MappingProxyType):
             self._add_all("dict", [part for item in value.items() for part in item])
         elif kind in (set, frozenset):  # their order differs between processes
             members = [Fingerprint(member) for member in value]

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from ftrain.checkpoint.formats.value_types import DICTS
 from ftrain.runtime.extensions.fast_restart.initial_weights.record import Record
 
 Storage = torch.UntypedStorage
@@ -216,7 +217,7 @@ def tensors_in(values: Iterable[Any]) -> Iterator[torch.Tensor]:
         elif isinstance(value, list | tuple):
             if len(value) < 64 or not _begins_with_number(value):  # as in torch.tensor(tokens)
                 yield from tensors_in(value)
-        elif isinstance(value, dict):
+        elif isinstance(value, DICTS):
             yield from tensors_in(value.values())
 
 
