@@ -1,5 +1,7 @@
 """Replicas that differ: repaired after a real fault, reported or stopped if the script does it."""
 
+import re
+
 import pytest
 from diagnosed_job import events
 from launching import launched
@@ -65,9 +67,11 @@ def test_a_script_that_corrupts_in_every_attempt_stops_with_the_sound_checkpoint
     for place in (launch.run_dir, f"file://{store}"):
         assert main(["checkpoints", "show", str(place)]) == 0
         assert capsys.readouterr().out.startswith("step 20 of run")
+    # The ranks also compare in their first three steps, which a fast job may outrun.
+    equal = re.search(r"equal after (2[0-3]),", corruptions(launch.run_dir)[1]["text"])[1]
     for command in ("status", "report"):
         main([command, str(launch.run_dir)])
-        assert "unsound: replicas were last equal after 20 steps" in capsys.readouterr().out
+        assert f"unsound: replicas were last equal after {equal} steps" in capsys.readouterr().out
 
 
 @pytest.mark.end_to_end
