@@ -221,5 +221,5 @@ def _script_findings(path: str) -> list[Finding]:
         Finding("note", f"{Path(path).name}:{line}", message)
         for line, message in find_obstacles(source)
     ]
-    clean = Finding("ok", Path(path).name, "found nothing that prevents an exact resume")
+    clean = Finding("ok", Path(path).name, "nothing in this file prevents an exact resume")
     return found or [clean]

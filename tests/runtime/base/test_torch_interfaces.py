@@ -26,7 +26,7 @@ OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2memb
     _seed_seq _typeshed _tp_info _indices _values _local _ftrain_undone _get_layout
     _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module
     _init_weights _send_bytes _abc_ _name_ _abc_impl _reset_state _resolvers _is_hf_initialized
-    _ftrain_samples _member_map_ _get_root _get_full_key _start_method
+    _ftrain_samples _ftrain_timer _member_map_ _get_root _get_full_key _start_method
     _fp8_metas _scales _ftrain_replaced _atomic_save _attn_implementation _py_warnings _value_"""
 OPTIONAL = (
     *("_load_from_bytes", "_typed_storage"),  # only for a warning about FP8 state

@@ -164,7 +164,6 @@ def test_a_sampler_that_workers_prefetch_from():
 
 @pytest.mark.slow
 # Python warns of a fork beside pytest's threads, and pytest.warns repeats what it does not match.
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 @pytest.mark.parametrize("kind", [Stream, Scaled])
 def test_workers_get_the_value_of_the_epochs_start(kind):
     with pytest.warns(UserWarning, match="data.dataset.weights of this process"):
