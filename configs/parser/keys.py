@@ -105,7 +105,7 @@ def unknown_key(key: str, also: Iterable[str] = ()) -> str:
     """The error message, with the nearest key, or with the group's keys when none is near."""
     text, key = f"there is no key {key!r}", key.lower()
     if key == "seed":  # the nearest key, faults.seed, does not seed the training
-        return f"{text}; remove it, and seed the training in the script, as with torch.manual_seed()"
+        return f"{text}: remove it, and seed the training in the script, with torch.manual_seed()"
     key = public_name(key)
     group, _, name = key.rpartition(".")
     top = [*groups()]

@@ -78,7 +78,7 @@ def test_interpolations_and_errors_have_the_manuals_names(file):
 
 
 def test_seed_is_no_key_but_may_be_a_variable(file):
-    with pytest.raises(ConfigError, match="there is no key 'seed'; seed the training in the"):
+    with pytest.raises(ConfigError, match="there is no key 'seed': remove it, and seed the"):
         resolve(["seed=1"])
     with pytest.raises(ConfigError, match=r"config\.yaml:1: there is no key 'seed'"):
         resolve([], file("seed: 0"))
