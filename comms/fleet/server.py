@@ -91,11 +91,11 @@ class FleetServer:
         save: stores the hard state durably before it returns, and is called from a thread.  After
             an FtrainError the server warns and retries, and sends no directive meanwhile.
         announce: receives the notices for the user and the event log.
-        assured_s: returns for how many more seconds the lease rules out another leader.  Unless
-            that is positive, the machine does not tick and its directives wait.
+        lease_left_s: returns for how many more seconds the lease rules out another leader.
+            Unless that is positive, the machine does not tick and its directives wait.
         topology: schedules link measurements to find a faster ring order; None for no probing.
-        dark_s: a peer's connection ends once its host has acknowledged no data for this long, even
-            if the machine would wait longer for a process that merely does not answer.
+        host_timeout_s: a peer's connection ends once its host has acknowledged no data for this
+            long, even if the machine would wait longer for a process that merely does not answer.
         encrypt: peers have to use TLS.
         sites: checks the network to each new host, and answers ``ftrain check-site``.  With None,
             peers are admitted unchecked.
@@ -109,22 +109,21 @@ class FleetServer:
         *,
         save: Callable[[bytes], None],
         announce: Callable[[Notice], None],
-        assured_s: Callable[[], float] = lambda: math.inf,
+        lease_left_s: Callable[[], float] = lambda: math.inf,
         topology: Topology | None = None,
-        dark_s: float = 2.0,
+        host_timeout_s: float = 2.0,
         encrypt: bool = True,
         sites: SiteChecks | None = None,
     ) -> None:
-        # `assured_s` and `dark_s` are released argument names.  The attributes say what they hold.
         self._sites = sites
         self._encrypt = encrypt
-        self._host_timeout_s = dark_s
+        self._host_timeout_s = host_timeout_s
         self._machine = machine
         self._identity = Identity(run_id, "fleet", -1, 0)  # -1: the coordinator is no peer
         self._secret = secret
         self._save = save
         self._announce = announce
-        self._lease_left_s = assured_s
+        self._lease_left_s = lease_left_s
         self._topology = topology
 
         self._order_search: asyncio.Future[Better | None] | None = None  # runs in a thread

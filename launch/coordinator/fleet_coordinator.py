@@ -116,9 +116,9 @@ class Candidate(ElectionCandidate):
             secret,
             save=term.save,
             announce=self._announce,
-            assured_s=term.assured_s,
+            lease_left_s=term.assured_s,
             topology=Topology(job.width, tick_s=TICK_S) if job.config.measure_links else None,
-            dark_s=4 * job.config.silence_s,
+            host_timeout_s=4 * job.config.silence_s,
             encrypt=job.config.encrypt,
             sites=sites,
         )

@@ -69,7 +69,7 @@ class Coordinator:
             SECRET,
             save=self._save,
             announce=self.notices.append,
-            assured_s=lambda: self.assured_s,
+            lease_left_s=lambda: self.assured_s,
         )
         await server.run(self.address, self._heard)
 
