@@ -97,8 +97,8 @@ def test_every_setting_is_compared_unless_it_is_a_hosts_own() -> None:
     joining = join_request(replace(job, config=replace(config, launch=own)))
     assert joining.node == 1
     assert difference(joining, ours) == ""
-    other = replace(config, snapshot=SnapshotConfig(slots=4), seed=1)
-    assert "seed is 1 here and 0 there; snapshot.slots is 4 here and 3 there: make it" in (
+    other = replace(config, snapshot=SnapshotConfig(slots=4, every_steps=2))
+    assert "every_steps is 2 here and None there; snapshot.slots is 4 here and 3 there: make" in (
         difference(join_request(replace(job, config=other)), ours)
     )
     older = replace(ours, facts=tuple(f for f in ours.facts if f[0] != "torch"))
