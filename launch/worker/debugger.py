@@ -6,6 +6,7 @@ The file lock on the terminal also pauses hang detection and the supervisor's pr
 from __future__ import annotations
 
 import fcntl
+import importlib
 import os
 import sys
 import time
@@ -41,10 +42,18 @@ def _on_terminal(interaction: Callable[..., Any], debugger: Any, *arguments: Any
     prefix = f"[rank{rank_environment().rank}] "
     debugger.prompt = prefix + debugger.prompt.removeprefix(prefix)
     with _terminal():
+        _restart_libedit()
         result = interaction(debugger, *arguments)
     if getattr(debugger, "quitting", False) and arguments[0] is not None:  # no post-mortem
         raise UsageError("the debugger was quit")  # BdbQuit would restart the ranks
     return result
+
+
+def _restart_libedit() -> None:
+    """Some builds have libedit for ``readline``.  Loaded without a terminal, it shows no prompt."""
+    if getattr(sys.modules.get("readline"), "backend", "") == "editline":
+        del sys.modules["readline"]
+        importlib.import_module("readline")  # initializes the library again
 
 
 @contextmanager
