@@ -243,6 +243,31 @@ def test_only_a_death_ends_the_ranks_and_the_job_ends_as_they_do(first):
     assert causes.keys() == {("silent_node", False), ("silent_node", True), ("failure", False)}
 
 
+class SlowToStop(World):
+    """Node 1 gets a signal, and its agent exits while node 0 is still stopping its ranks."""
+
+    def __init__(self):
+        super().__init__(0)
+        self.size, self.max_restarts = 2, 0
+        self.nodes = [Node(0, 1), Node(1, 1)]
+
+    def inject(self, fault):
+        """No random faults."""
+
+    def tick_ranks(self):
+        super().tick_ranks()
+        if self.now == 100:
+            self.nodes[0].frozen_until = self.now + LEASE // 2
+            self.nodes[1].machine.signal("SIGTERM")
+            self.fail(self.nodes[1])
+            self.nodes[1].exits_at = self.now + LEASE // 3
+
+
+def test_a_signal_stays_the_cause_after_the_agent_has_exited():
+    world = SlowToStop().run()
+    assert world.stored.incident.nodes == ((1, "was lost: SIGTERM"),)
+
+
 class StopsAtAnySignal(WatchedMembership):
     _hear_signals = Membership._hear_signals
 

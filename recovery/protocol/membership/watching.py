@@ -161,9 +161,12 @@ class WatchedMembership(Membership):
         roster = self._nodes.roster
         if not (trouble.failures or any(map(roster.has_died, self._nodes.places))):
             return Trouble()
+        return trouble.joined(self._signal_losses())
+
+    def _signal_losses(self) -> Trouble:
+        """The members that have had a signal.  It is the cause, not their agents' later exit."""
         signalled = self._signalled_members()
-        causes = tuple((report.node, f"was lost: {report.signals[0]}") for report in signalled)
-        return trouble.joined(Trouble(nodes=causes))
+        return Trouble(nodes=tuple((one.node, f"was lost: {one.signals[0]}") for one in signalled))
 
     def _break(self, trouble: Trouble) -> None:
         nodes = self._nodes
@@ -176,6 +179,7 @@ class WatchedMembership(Membership):
         nodes = self._nodes
         hard = self.hard
         if hard.incident is not None and (more := nodes.trouble(started=False).losses()):
+            more = more.joined(self._signal_losses())
             self._journal.hard = begin_incident(hard, more, nodes.places, nodes.furthest_step)
         if nodes.roster.unheard() or not nodes.roster.at_rest(hard.epoch):
             return
