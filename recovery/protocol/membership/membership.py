@@ -606,6 +606,9 @@ class Membership:
             self._apply(self._last_save.finish_without_node())
         elif missing:
             self._await_nodes(missing)
+        elif unheard := self._placement.unheard_survivors():
+            reason = "the coordinator is new and waits for the nodes' reports"
+            self._apply(Stay(reason, self._awaited_reports(unheard)))
         elif not self._in_place.stopped(self._nodes.roster, self.hard.epoch):
             self._apply(Stay("waiting for the nodes to have no rank alive"))
         elif not (self._checkpoints.publishing or self._retry.running):

@@ -9,7 +9,26 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
+from ftrain.comms.protocol.messages import NodeReport
+
 NOBODY = -1
+
+
+def node_ranks_of_survivors(reports: Sequence[NodeReport], seats: int) -> tuple[int, ...]:
+    """Who had each seat before node 0 was launched again, as the newest snapshots show.
+
+    The other seats go to the lowest numbers.  The result is empty if each has its own number's.
+    """
+    own = [(held, report) for report in reports for held in report.held if held.whole]
+    newest = max((held.version.epoch for held, _ in own), default=0)
+    owners = list(range(seats))
+    for held, report in own:
+        seat = held.rank // report.local_world
+        if held.version.epoch == newest and seat < seats:
+            if report.node in owners:
+                owners[owners.index(report.node)] = owners[seat]
+            owners[seat] = report.node
+    return () if owners == list(range(seats)) else tuple(owners)
 
 
 def assign_node_ranks(

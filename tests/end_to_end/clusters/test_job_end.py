@@ -85,6 +85,23 @@ def test_hosts_that_wait_for_the_coordinator_learn_of_the_end(tmp_path, stack):
 
 
 @pytest.mark.end_to_end
+def test_a_former_spare_keeps_its_ranks_when_the_first_host_is_replaced(tmp_path, stack):
+    run = Hosts(tmp_path, stack, endpoint())
+    first, former_spare = run.start(0), run.start(2)
+    run.trains(generations=1)
+    late = run.start(1)
+    run.wait_for(lambda: any(one["data"]["nodes"] == [1] for one in run.events("spares")))
+    first.popen.kill()
+    replacement = run.start(0)
+    run.trains(generations=2)
+    run.hurry()
+    assert [host.wait() for host in (replacement, late, former_spare)] == [0, 0, 0]
+    assert run.members() == [[0, 2], [0, 2]]
+    assert "from the other nodes' memory" in replacement.shown
+    assert weights_in(tmp_path) == undisturbed_weights()
+
+
+@pytest.mark.end_to_end
 def test_a_replaced_first_host_reports_its_loss_and_the_true_source(tmp_path, stack):
     run = Hosts(tmp_path, stack, endpoint())
     first, *others = run.start_all()

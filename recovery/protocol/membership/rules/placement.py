@@ -13,6 +13,7 @@ from ftrain.recovery.protocol.membership.journal import Journal
 from ftrain.recovery.protocol.membership.node_ranks import (
     describe_changes,
     describe_rack_changes,
+    node_ranks_of_survivors,
     vacant_node_ranks,
 )
 from ftrain.recovery.protocol.membership.parking import InPlace
@@ -52,6 +53,15 @@ class Placement:
         self.vacancies = 0 if expected else len(missing)
         return missing
 
+    def unheard_survivors(self) -> tuple[int, ...]:
+        """The nodes to wait for if this launch has replaced node 0 of a job whose others live on.
+
+        The launch does not know which spares have had ranks, so any may hold the newest snapshot.
+        """
+        roster = self._nodes.roster
+        is_inherited = not self._journal.hard.formations and any(r.epoch for r in roster.present())
+        return roster.unheard() if is_inherited else ()
+
     def wait_for(self, missing: Collection[int]) -> Stay:
         """Wait for the ``missing`` nodes, or for spares."""
         size = self._nodes.size
@@ -64,8 +74,8 @@ class Placement:
     def choose(self, generation: int) -> tuple[int, ...]:
         """The members of a new generation, in rank order.  Changes are announced."""
         nodes = self._nodes
-        last = self._journal.hard.seats
         admitted = nodes.roster.reports(nodes.admitted())
+        last = self._journal.hard.seats or node_ranks_of_survivors(admitted, nodes.size)
         racks = nodes.racks()
         members = self._in_place.assign(last, nodes.size, admitted, racks)
         donors = [report.node for report in admitted if nodes.may_donate(report)]
