@@ -570,8 +570,7 @@ class Membership:
     def _recovering(self) -> None:
         """A new coordinator process learns where the nodes stand."""
         if unheard := set(self._nodes.roster.unheard()) & set(self.members):
-            reason = "the coordinator is new and waits for the nodes' reports"
-            self._apply(Stay(reason, self._awaited_reports(unheard)))
+            self._await_reports(unheard)
             return
         hard = self.hard
         trouble = self._trouble(started=False)
@@ -607,8 +606,7 @@ class Membership:
         elif missing:
             self._await_nodes(missing)
         elif unheard := self._placement.unheard_survivors():
-            reason = "the coordinator is new and waits for the nodes' reports"
-            self._apply(Stay(reason, self._awaited_reports(unheard)))
+            self._await_reports(unheard)
         elif not self._in_place.stopped(self._nodes.roster, self.hard.epoch):
             self._apply(Stay("waiting for the nodes to have no rank alive"))
         elif not (self._checkpoints.publishing or self._retry.running):
@@ -715,6 +713,10 @@ class Membership:
     def _saving(self) -> None:
         """A handover is written, or the step at which the ranks have paused."""
         self._apply(self._handovers.follow())
+
+    def _await_reports(self, unheard: Collection[int]) -> None:
+        reason = "the coordinator is new and waits for the nodes' reports"
+        self._apply(Stay(reason, self._awaited_reports(unheard)))
 
     def _awaited_reports(self, unheard: Collection[int]) -> Awaited:
         what = f"{name_nodes(unheard)} to report to the new coordinator"

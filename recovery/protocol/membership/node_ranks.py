@@ -17,7 +17,7 @@ NOBODY = -1
 def node_ranks_of_survivors(reports: Sequence[NodeReport], seats: int) -> tuple[int, ...]:
     """Who had each seat before node 0 was launched again, as the newest snapshots show.
 
-    The other seats go to the lowest numbers.  The result is empty if each has its own number's.
+    The other seats go to low node numbers.  The result is empty if node N has seat N for all N.
     """
     own = [(held, report) for report in reports for held in report.held if held.whole]
     newest = max((held.version.epoch for held, _ in own), default=0)
