@@ -10,8 +10,8 @@ from queue import SimpleQueue
 
 from ftrain.comms.host.process import let_others_run_on
 
-# More threads add little, because memory bandwidth is the limit.
-_THREADS_MAX = 8
+# A thread checks and hashes a few GB/s, and a GPU's link delivers over 50.
+_THREADS_MAX = 16
 # Less work than this is not worth waking a thread.
 _THREAD_BYTES_MIN = 16 * 1024 * 1024
 

@@ -42,7 +42,7 @@ from ftrain.runtime.step.restore.restoration import Restoration
 from ftrain.runtime.step.restore.saved_ranks import segments_by_name
 
 _READERS = 2  # of one file: while one thread waits for the disk, the other compares and copies
-_READERS_MAX = 4  # together they hash about as fast as a GPU's link copies
+_READERS_MAX = 16  # each byte is hashed three times, so a thread restores under 2 GB/s
 
 
 def restore(
