@@ -199,6 +199,12 @@ def on_stream(stream: Stream) -> AbstractContextManager[object]:
     return torch.cuda.stream(stream)
 
 
+def continue_in(stream: Stream, *, after: Stream) -> None:
+    """Make ``stream`` the current one, and make it wait for all that is enqueued in ``after``."""
+    stream.wait_stream(after)
+    torch.cuda.set_stream(stream)
+
+
 def record_use(tensor: torch.Tensor) -> None:
     """Once the tensor is freed, its memory is not reused before the current stream's work ends."""
     tensor.record_stream(current_stream(tensor.device))

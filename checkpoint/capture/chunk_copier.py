@@ -23,7 +23,7 @@ from functools import partial
 import torch
 
 from ftrain.checkpoint.capture.checksums import BoundaryChecksums
-from ftrain.checkpoint.capture.copying import CopyProgram
+from ftrain.checkpoint.capture.copying import BeforeCopy, CopyProgram
 from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.capture.gpu_streams import GpuStreams, streams_on
 from ftrain.checkpoint.capture.workers import Workers, cores_of_rank
@@ -168,8 +168,8 @@ class ChunkCopier:
         streams = self.streams_on(program.gpus)
         began = time.monotonic_ns()
 
-        def launch(chunk: int) -> None:
-            self._copy(writer, chunk, program)  # blocks unless the slot is pinned
+        def launch(chunk: int, before_copy: BeforeCopy) -> None:
+            self._copy(writer, chunk, program, before_copy)  # blocks unless the slot is pinned
             self.gpu_progress += 1
 
         try:
@@ -286,11 +286,18 @@ class ChunkCopier:
         self._streams = streams_on(gpus, self._streams)
         return self._streams
 
-    def _copy(self, writer: ImageWriter, chunk: int, program: CopyProgram) -> None:
+    def _copy(
+        self,
+        writer: ImageWriter,
+        chunk: int,
+        program: CopyProgram,
+        before_copy: BeforeCopy | None = None,
+    ) -> None:
         """Make the lazy copies of a chunk, or enqueue them if they are from a GPU."""
         # Frozen tensors were copied eagerly, unless the chunk table expects a digest for them.
         expects_nothing = writer.digest(chunk) == NO_DIGEST
-        program.copy(writer, chunk, _LAZY if expects_nothing else _LAZY_AND_FROZEN)
+        kinds = _LAZY if expects_nothing else _LAZY_AND_FROZEN
+        program.copy(writer, chunk, kinds, before_copy=before_copy)
 
     def _hash(
         self, writer: ImageWriter, chunk: int, checksums: BoundaryChecksums | None = None

@@ -14,7 +14,7 @@ target is pinned (``checkpoint/device.py``), and otherwise complete when the cal
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 
 import torch
@@ -31,6 +31,9 @@ from ftrain.checkpoint.weak_tensor import WeakTensor
 _SMALL_COPY_BYTES = 128 * 1024
 # A thread takes on at least this much at a time.
 _TASK_BYTES_MIN = 4 * 1024 * 1024
+# A copy that the script makes from a GPU waits for this much of a snapshot (``gpu_streams.py``),
+# which takes 0.15 ms at 55 GB/s.
+GPU_COPY_BYTES_MAX = 8 * 1024 * 1024
 
 # Two bindings of libc's memmove: the first releases the GIL while it copies, the second keeps it.
 _memmove_without_gil = ctypes.memmove
@@ -41,6 +44,8 @@ _memmove_with_gil = ctypes.PYFUNCTYPE(
 
 # One copy in host memory: (memmove function, offset in the image's data, source address, bytes).
 _Move = tuple[Callable[[int, int, int], object], int, int, int]
+# Is told the tensor and the size of the next copy, and may change its GPU's current stream.
+BeforeCopy = Callable[[WeakTensor, int], None]
 
 
 class CopyProgram:
@@ -118,7 +123,13 @@ class CopyProgram:
         workers.run(len(tasks), run, threads)
 
     def copy(
-        self, writer: ImageWriter, chunk: int, kinds: Iterable[Changes], *, contiguous: bool = True
+        self,
+        writer: ImageWriter,
+        chunk: int,
+        kinds: Iterable[Changes],
+        *,
+        contiguous: bool = True,
+        before_copy: BeforeCopy | None = None,
     ) -> None:
         """Copy the pieces of these ``kinds`` that lie in ``chunk``.  GPU copies are only enqueued.
 
@@ -128,6 +139,8 @@ class CopyProgram:
         base = ctypes.addressof(ctypes.c_char.from_buffer(data))
         for kind in kinds:
             for piece, tensor in self._from_gpus.get((chunk, kind), ()):
+                if before_copy is not None:
+                    before_copy(tensor, piece.nbytes)
                 target = torch.frombuffer(
                     data, dtype=torch.uint8, count=piece.nbytes, offset=piece.offset
                 )
@@ -152,11 +165,10 @@ class CopyProgram:
             weak = state_tensor.weak
             if guarded:
                 self.checked.append((chunk, piece, weak))
-            # The slot is pinned in separate ranges, so split the copy at their borders.
             slot_offset = self._data_offset + piece.offset
-            for start, stop in piece_ranges(
-                slot_offset, slot_offset + piece.nbytes
-            ):  # as they are pinned
+            # A tensor that is not contiguous would be rearranged for each of the short copies.
+            split = _short_ranges if weak.is_contiguous else piece_ranges
+            for start, stop in split(slot_offset, slot_offset + piece.nbytes):
                 skipped = start - slot_offset
                 sub_piece = replace(
                     piece,
@@ -182,6 +194,13 @@ class CopyProgram:
         tensor = self._tensors[piece.segment.name].tensor
         part = bytes_of(tensor)[piece.start : piece.start + piece.nbytes].cpu()
         _memmove_without_gil(base + piece.offset, part.data_ptr(), piece.nbytes)
+
+
+def _short_ranges(start: int, stop: int) -> Iterator[tuple[int, int]]:
+    """Split a range of a slot into short copies, none of which leaves one of its pinned ranges."""
+    for first, end in piece_ranges(start, stop):
+        for offset in range(first, end, GPU_COPY_BYTES_MAX):
+            yield offset, min(end, offset + GPU_COPY_BYTES_MAX)
 
 
 def _group_into_tasks(moves: Iterable[_Move], bytes_max: int) -> list[list[_Move]]:

@@ -120,6 +120,25 @@ def test_only_a_pinned_source_is_read_when_the_stream_gets_to_the_copy(pinned, a
     assert target.item() == arrives
 
 
+@pytest.mark.parametrize("kernels_between", [False, True])
+def test_a_stream_keeps_the_copy_engine_while_its_next_copy_is_ready(kernels_between, monkeypatch):
+    source = torch.zeros(16, 8 * MIB, dtype=torch.uint8, device="cuda")
+    target = torch.empty(source.shape, dtype=torch.uint8, pin_memory=True)
+
+    def enqueue_copies():
+        side = torch.cuda.Stream()
+        side.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(side):
+            for to, part in zip(target, source, strict=True):
+                to.copy_(part, non_blocking=True)
+                if kernels_between:
+                    gpu_controls.busy(0)
+        return side
+
+    share = gpu_controls.waited_share(enqueue_copies, source.nbytes, monkeypatch)
+    assert share < 0.5 if kernels_between else share > 0.9
+
+
 def test_a_held_stream_stands_while_others_run():
     side = torch.cuda.Stream()
     value = torch.zeros(1, device="cuda").add_(1)

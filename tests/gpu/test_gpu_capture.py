@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 import torch
 from capture_samples import Finish, Memory, capturing, contents, identity, share_of, unfinished
-from gpu_controls import POOL_STREAMS, busy, slow_side_streams, synchronizations
+from gpu_controls import POOL_STREAMS, busy, slow_side_streams, synchronizations, waited_share
 
 from ftrain.checkpoint.capture.copying import bytes_of
 from ftrain.checkpoint.capture.engine import CaptureEngine
-from ftrain.checkpoint.capture.gpu_streams import GpuStreams
+from ftrain.checkpoint.capture.gpu_streams import copy_streams
 from ftrain.checkpoint.capture.late_tree import LateTree
 from ftrain.checkpoint.device import PageLock
 from ftrain.checkpoint.formats.codec import Item, encode_tree
@@ -257,8 +257,38 @@ def test_a_snapshot_in_progress_does_not_break_the_capture_of_a_graph(
 
 
 def test_the_script_never_gets_the_stream_of_the_copies() -> None:
-    (own,) = GpuStreams([torch.device("cuda", 0)])._streams
-    assert own.cuda_stream not in [torch.cuda.Stream(0).cuda_stream for _ in range(POOL_STREAMS)]
+    own = {stream.cuda_stream for stream in copy_streams(torch.device("cuda", 0))}
+    assert own.isdisjoint(torch.cuda.Stream(0).cuda_stream for _ in range(POOL_STREAMS))
+
+
+def test_only_one_copy_stream_needs_memory_to_rearrange_tensors(engine, memory):
+    tensors = [(name, torch.randn(2048, 1100, device="cuda")) for name in "ab"]
+    tensors += [(f"{name}_transposed", tensor.clone().t()) for name, tensor in tensors]
+    tensors = tuple(StateTensor.whole(n, t, "0,1", Changes.IN_STEP) for n, t in sorted(tensors))
+    engine.start(VersionId(1, 0), tensors, b"")
+    assert engine.drain(30)
+    expect(memory, raw(tensors))
+    first, second = (stream.cuda_stream for stream in copy_streams(torch.device("cuda", 0)))
+    allocating = {segment["stream"] for segment in torch.cuda.memory_snapshot()}
+    assert allocating & {first, second} == {first}
+
+
+@pytest.mark.parametrize("chunk_bytes", [CHUNK_BYTES, 128 * CHUNK_BYTES])
+def test_a_copy_of_the_script_does_not_wait_for_the_snapshot(memory, chunk_bytes, monkeypatch):
+    tensors = (StateTensor.whole("w", torch.ones(1 << 25, device="cuda"), "0,1", Changes.IN_STEP),)
+    with capturing(memory, lambda key: Share(key, 0, 0, 1), chunk_bytes, []) as engine:
+        engine.start(VersionId(1, 0), tensors, b"")  # pins the slots
+        assert engine.drain(30)
+
+        def enqueue_snapshot():
+            engine.start(VersionId(1, 1), tensors, b"")
+            with torch.cuda.stream(torch.cuda.Stream()):
+                engine.barrier(30)
+                return torch.cuda.current_stream()
+
+        assert waited_share(enqueue_snapshot, tensors[0].tensor.nbytes, monkeypatch) < 0.5
+        assert engine.drain(30)
+        assert engine.statistics().captured == 2
 
 
 @pytest.mark.parametrize("unseen", [False, True])

@@ -92,10 +92,11 @@ def slow_side_streams(seconds):
     from the stream's last wait for an event. On a real GPU each stream sleeps once.
     """
     if not EMULATED:
-        from ftrain.checkpoint.device import own_stream  # the references don't import ftrain
+        # The references don't import ftrain.
+        from ftrain.checkpoint.capture.gpu_streams import copy_streams
 
         pool = [torch.cuda.Stream(priority=p) for p in (0, -1) for _ in range(POOL_STREAMS)]
-        for stream in (*pool, own_stream(pool[0].device, "copies")):
+        for stream in (*pool, *copy_streams(pool[0].device)):
             if stream != torch.cuda.current_stream():
                 with torch.cuda.stream(stream):
                     busy(seconds)
@@ -123,6 +124,27 @@ def random_delays(seed, at_most_s=0.02):
         yield
     finally:
         _driver().emulator_exchange_random_delays(*values)
+
+
+def waited_share(enqueue, nbytes, monkeypatch):
+    """The share of a long copy's time after which the current stream's copy of one number is done.
+
+    ``enqueue`` starts copies of ``nbytes`` to the host after the current stream's work, and returns
+    a stream that waits for them. The number is ready just after they have begun.
+    """
+    rate = 1e8 if EMULATED else 5e10
+    monkeypatch.setenv("EMULATED_GPU_COPY_BYTES_PER_S", str(rate))
+    number, copy = torch.ones(1, device="cuda"), torch.zeros(1, pin_memory=True)
+    began, arrived, ended = (torch.cuda.Event(enable_timing=True) for _ in range(3))
+    with held():
+        ended.record(enqueue())
+        began.record()
+        busy(0.1 * nbytes / rate)
+        copy.copy_(number, non_blocking=True)
+        arrived.record()
+    torch.cuda.synchronize()
+    assert copy.item() == 1
+    return began.elapsed_time(arrived) / began.elapsed_time(ended)
 
 
 def wait_for_fingerprints():

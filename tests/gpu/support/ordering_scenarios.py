@@ -18,9 +18,10 @@ import torch.distributed as dist
 from capture_samples import Finish, Memory, contents, identity, share_of, unfinished
 from gpu_controls import busy
 
+from ftrain.checkpoint.capture import gpu_streams
 from ftrain.checkpoint.capture.copying import CopyProgram, bytes_of
 from ftrain.checkpoint.capture.engine import CaptureEngine
-from ftrain.checkpoint.capture.gpu_streams import GpuStreams
+from ftrain.checkpoint.capture.gpu_streams import GpuStreams, copy_streams
 from ftrain.checkpoint.capture.late_tree import LateTree
 from ftrain.checkpoint.device import PageLock
 from ftrain.checkpoint.formats.codec import Item, decode_tree
@@ -121,7 +122,7 @@ class Capture:
         self.engine.start(VersionId(1, self.step), self.tensors, small)
 
     def delay_copies(self, delay_s):
-        with torch.cuda.stream(self.engine._copier.streams_on([GPU])._streams[0]):
+        with torch.cuda.stream(copy_streams(GPU)[0]):
             busy(delay_s)
 
     def snapshot(self):
@@ -141,6 +142,18 @@ def optimizer_and_hashes_follow_the_copy(delay_s):
     with Capture() as capture:
         number = write_late(capture.weight, 0)
         capture.delay_copies(delay_s)
+        capture.start()
+        capture.engine.barrier(30)
+        write_late(capture.weight, 0)
+        assert values(capture.snapshot()) == {number}
+
+
+def each_turn_follows_the_one_before(delay_s):
+    """The three chunks are a turn each, and the last is in the stream that is not delayed."""
+    with mock.patch.object(gpu_streams, "GPU_COPY_BYTES_MAX", CHUNK_BYTES), Capture() as capture:
+        number = write_late(capture.weight, 0)
+        with torch.cuda.stream(copy_streams(GPU)[1]):
+            busy(delay_s)
         capture.start()
         capture.engine.barrier(30)
         write_late(capture.weight, 0)
@@ -263,10 +276,11 @@ def survivor_does_not_wait_for_its_stuck_collective(delay_s):
 
 def closed_streams_are_idle(delay_s):
     streams = GpuStreams([GPU])
-    with torch.cuda.stream(streams._streams[0]):
-        busy(delay_s)
-    streams.close()
-    assert streams._streams[0].query()
+    for stream in copy_streams(GPU):
+        with torch.cuda.stream(stream):
+            busy(delay_s)
+        streams.close()
+        assert stream.query()
 
 
 @contextmanager
@@ -295,9 +309,9 @@ def deepspeed_copy_follows_the_step(delay_s):
 
 
 def deepspeed_step_follows_the_copy(delay_s):
-    with _deepspeed_file(Changes.IN_STEP) as (room, weight, begin):
+    with _deepspeed_file(Changes.IN_STEP) as (_, weight, begin):
         number = write_late(weight, 0)
-        with torch.cuda.stream(room.copier.streams_on([GPU])._streams[0]):
+        with torch.cuda.stream(copy_streams(GPU)[0]):
             busy(delay_s)
         shot = begin()
         threading.Thread(target=shot.complete).start()

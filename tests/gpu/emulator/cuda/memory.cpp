@@ -208,13 +208,14 @@ cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cuda
   if (!is_on_device(source) && !pinned_source) {
     staged = std::make_shared<std::string>(static_cast<const char*>(source), bytes);
   }
-  const double rate = is_on_device(source) != is_on_device(target)
-                          ? setting("EMULATED_GPU_COPY_BYTES_PER_S", 0)
-                          : 0;
-  RETURN_IF_ERROR(launch(stream, [=] {
+  const bool crosses_link = is_on_device(source) != is_on_device(target);
+  const double rate = crosses_link ? setting("EMULATED_GPU_COPY_BYTES_PER_S", 0) : 0;
+  const Work copy = [=] {
     if (rate) std::this_thread::sleep_for(Seconds(bytes / rate));
     memmove(host_address(target), staged ? staged->data() : host_address(source), bytes);
-  }));
+  };
+  RETURN_IF_ERROR(crosses_link ? launch_copy(stream, is_on_device(source), copy)
+                               : launch(stream, copy));
   return is_on_device(target) || pinned_target ? cudaSuccess : cudaStreamSynchronize(stream);
 }
 

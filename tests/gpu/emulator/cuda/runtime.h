@@ -48,11 +48,27 @@ class LatestMark {
   std::shared_ptr<Mark> mark_;
 };
 
+// Copies in one direction between the host and a GPU, for one stream at a time. A stream keeps it
+// for as long as its next copy is ready. Waiting streams get it in turn, whatever their priorities.
+class CopyEngine {
+ public:
+  void acquire();
+  void release();
+
+ private:
+  std::mutex mutex_;
+  std::condition_variable changed_;
+  uint64_t tickets_ = 0;
+  uint64_t served_ = 0;
+};
+
 struct QueueEntry {
   enum Kind { kWork, kMark, kWait } kind;
   Work run;
-  Clock::time_point launched_at;
-  Seconds delay;
+  CopyEngine* engine = nullptr;     // of a copy between the host and a GPU
+  std::shared_ptr<Mark> awaited{};  // by a kWait
+  Clock::time_point launched_at{};
+  Seconds delay{};
 };
 
 struct Capture;
@@ -107,6 +123,8 @@ int current_device();
 cudaStream_t resolve(cudaStream_t handle);
 std::shared_ptr<Mark> place_mark(cudaStream_t stream);
 void enqueue_wait(cudaStream_t stream, std::shared_ptr<Mark> mark);
+// Like launch(), for a copy that needs a copy engine.
+cudaError_t launch_copy(cudaStream_t stream, bool to_host, Work work);
 // These two block the calling thread on the program's behalf, which counts as a synchronization.
 cudaError_t synchronize(Mark& mark);
 cudaError_t synchronize_device();

@@ -18,6 +18,7 @@ struct Streams {
   std::mutex mutex;
   std::vector<cudaStream_t> all;
   cudaStream_t defaults[kMaxDevices] = {};
+  CopyEngine to_host[kMaxDevices], from_host[kMaxDevices];
 };
 Streams& streams = *new Streams;
 
@@ -30,11 +31,21 @@ cudaStream_t create_stream() {
   return stream;
 }
 
+// An event does not make a stream give up its copy engine, nor does a wait for one that has passed.
+bool keeps_engine(const QueueEntry& next, const CopyEngine* engine) {
+  if (next.kind == QueueEntry::kWork) return next.engine == engine && next.delay == Seconds(0);
+  return next.kind == QueueEntry::kMark || next.awaited->passed;
+}
+
 void serve(cudaStream_t stream) {
   pthread_setname_np(pthread_self(), "emulated-stream");
   Clock::time_point last_wait_ended;
+  CopyEngine* engine = nullptr;  // the one that this stream has
   std::unique_lock lock(stream->mutex);
   while (true) {
+    if (engine && (stream->queue.empty() || !keeps_engine(stream->queue.front(), engine))) {
+      std::exchange(engine, nullptr)->release();
+    }
     stream->changed.wait(lock, [&] { return !stream->queue.empty(); });
     QueueEntry entry = std::move(stream->queue.front());
     lock.unlock();
@@ -42,6 +53,7 @@ void serve(cudaStream_t stream) {
     if (entry.delay > Seconds(0)) {
       std::this_thread::sleep_until(std::max(entry.launched_at, last_wait_ended) + entry.delay);
     }
+    if (entry.engine && !engine) (engine = entry.engine)->acquire();
     // A mark passes under the lock, so that whoever waited for it finds the stream idle.
     if (entry.kind == QueueEntry::kMark) lock.lock();
     if (!sticky_error()) entry.run();
@@ -53,13 +65,14 @@ void serve(cudaStream_t stream) {
   }
 }
 
-void enqueue(cudaStream_t stream, QueueEntry::Kind kind, Work run) {
+void enqueue(cudaStream_t stream, QueueEntry entry) {
   std::unique_lock lock(stream->mutex);
   if (!std::exchange(stream->has_thread, true)) std::thread(serve, stream).detach();
   stream->changed.wait(lock, [&] { return stream->queue.size() < kQueueDepth; });
-  if (kind == QueueEntry::kMark) ++stream->marks;
-  const Seconds delay = kind == QueueEntry::kWork ? launch_delay(*stream) : Seconds(0);
-  stream->queue.push_back({kind, std::move(run), Clock::now(), delay});
+  if (entry.kind == QueueEntry::kMark) ++stream->marks;
+  entry.launched_at = Clock::now();
+  entry.delay = entry.kind == QueueEntry::kWork ? launch_delay(*stream) : Seconds(0);
+  stream->queue.push_back(std::move(entry));
   stream->changed.notify_all();
 }
 
@@ -68,7 +81,25 @@ bool is_idle(cudaStream_t stream) {
   return stream->queue.empty();
 }
 
+cudaError_t launch_on(CopyEngine* engine, cudaStream_t stream, Work work) {
+  RETURN_IF_ERROR(require_health("launch"));
+  if (is_capturing(stream)) return capture_work(stream, std::move(work));
+  enqueue(stream, {.kind = QueueEntry::kWork, .run = std::move(work), .engine = engine});
+  return cudaSuccess;
+}
+
 }  // namespace
+
+void CopyEngine::acquire() {
+  std::unique_lock lock(mutex_);
+  changed_.wait(lock, [this, ticket = tickets_++] { return served_ == ticket; });
+}
+
+void CopyEngine::release() {
+  std::lock_guard lock(mutex_);
+  ++served_;
+  changed_.notify_all();
+}
 
 void Mark::pass() {
   std::lock_guard lock(mutex);
@@ -96,22 +127,25 @@ std::shared_ptr<Mark> place_mark(cudaStream_t handle) {
     ++stream->marks;
     mark->pass();
   } else {
-    enqueue(stream, QueueEntry::kMark, [mark] { mark->pass(); });
+    enqueue(stream, {.kind = QueueEntry::kMark, .run = [mark] { mark->pass(); }});
   }
   return mark;
 }
 
 void enqueue_wait(cudaStream_t stream, std::shared_ptr<Mark> mark) {
-  if (mark && !mark->passed)
-    enqueue(resolve(stream), QueueEntry::kWait, [mark] { wait_for(*mark); });
+  if (!mark || mark->passed) return;
+  enqueue(resolve(stream),
+          {.kind = QueueEntry::kWait, .run = [mark] { wait_for(*mark); }, .awaited = mark});
 }
 
 cudaError_t launch(cudaStream_t handle, Work work) {
-  RETURN_IF_ERROR(require_health(__func__));
+  return launch_on(nullptr, resolve(handle), std::move(work));
+}
+
+cudaError_t launch_copy(cudaStream_t handle, bool to_host, Work work) {
   cudaStream_t stream = resolve(handle);
-  if (is_capturing(stream)) return capture_work(stream, std::move(work));
-  enqueue(stream, QueueEntry::kWork, std::move(work));
-  return cudaSuccess;
+  CopyEngine* engines = to_host ? streams.to_host : streams.from_host;
+  return launch_on(&engines[stream->device], stream, std::move(work));
 }
 
 cudaError_t launch_after(std::shared_ptr<Mark>& previous, cudaStream_t stream, Work work) {
