@@ -22,7 +22,10 @@ Event = torch.cuda.Event
 
 _SUPPORTED = ("cpu", "cuda", "meta")
 _REGISTER_PORTABLE = 1  # cudaHostRegisterPortable: pinned for every GPU
-_GPU_FAILED = range(700, 800)  # the runtime's codes for errors of earlier kernels
+# The runtime's codes (driver_types.h) that every call returns once the GPU or a kernel has failed:
+# ECC, NVLink, a contained error, a kernel's faults, MPS, an external device, and an unknown error.
+_GPU_FAILED = frozenset({214, 220, 226, 700, 702, 710, *range(714, 720), 721, 810, 911, 999})
+_OUT_OF_MEMORY = 2  # cudaErrorMemoryAllocation
 _NOT_READY = 600  # CUDA_ERROR_NOT_READY
 _STREAM_NON_BLOCKING = 1  # CU_STREAM_NON_BLOCKING: it does not wait for the default stream
 _CAPTURE_MODE_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
@@ -359,10 +362,10 @@ def pin_or_warn(
     lock = PageLock(view, gpus)
     if lock.refusal and not _told_of_refusal:
         _told_of_refusal = True
+        advice = ": check the host's free memory" if lock.refusal == _OUT_OF_MEMORY else ""
         warn(
             f"the driver refused to pin snapshot memory for {gpus[0] if gpus else 'the GPU'} "
-            f"(CUDA error {lock.refusal}), so copies to it are several times slower: check the "
-            "host's free memory and its limit on locked memory (ulimit -l)"
+            f"(CUDA error {lock.refusal}), so copies to it are several times slower{advice}"
         )
     return lock
 
