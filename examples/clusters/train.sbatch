@@ -4,6 +4,8 @@
 #
 #   RUN_DIR=/shared/my-run sbatch --nodes=9 --gpus-per-node=8 train.sbatch [key=value ...] train.py
 #
+# In a job array, %a in RUN_DIR stands for the task's index.
+#
 # For a container under Pyxis, also set CONTAINER_IMAGE, and CONTAINER_MOUNTS=SRC:DST,... for your
 # data. Don't give sbatch --container-image: this script needs the host's Slurm commands.
 #
@@ -22,13 +24,18 @@
 #SBATCH --signal=USR1@180
 
 run_dir=${RUN_DIR:?set RUN_DIR to a directory that all nodes share}
+run_dir=${run_dir//%a/$SLURM_ARRAY_TASK_ID}
 spares=${SPARES:-1} # of the allocation's nodes
 head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 tolerant=(--no-kill --kill-on-bad-exit=0 --wait=0 --overlap) # a task's end affects no other
 began=$(date +%s)
 
+# One task of an array has the array's own id, which Slurm's commands take for all its tasks.
+job=$SLURM_JOB_ID
+[[ $job = "$SLURM_ARRAY_JOB_ID" ]] && job+=_$SLURM_ARRAY_TASK_ID
+
 job_info() {
-    SLURM_TIME_FORMAT=%s squeue --noheader --states=all --jobs="$SLURM_JOB_ID" --format="$1"
+    SLURM_TIME_FORMAT=%s squeue --noheader --states=all --jobs="$job" --format="$1"
 }
 
 container=()
@@ -122,13 +129,13 @@ requeue_without_bad_hosts() (
     trap '' TERM
     file=$run_dir/state/slurm-$SLURM_JOB_ID.excluded
     if [[ ! -s $file && ! $(bad_hosts) ]] || ! excluded=$(retry job_info %x); then
-        retry scontrol requeue "$SLURM_JOB_ID"
+        retry scontrol requeue "$job"
         exit
     fi
     own=$(hosts_in "$excluded" | grep -vxFf <(cat "$file" 2>/dev/null))
     added=$(hosts_to_exclude "$own")
-    retry scontrol requeue "$SLURM_JOB_ID" || exit
-    if retry scontrol update JobId="$SLURM_JOB_ID" ExcNodeList="$(echo $own $added | tr ' ' ,)"; then
+    retry scontrol requeue "$job" || exit
+    if retry scontrol update JobId="$job" ExcNodeList="$(echo $own $added | tr ' ' ,)"; then
         mkdir -p "$run_dir/state" && echo "$added" >"$file"
         [[ -z $added ]] || echo "Requeued without the bad hosts" $added >&2
     else
@@ -159,11 +166,11 @@ trap on_term TERM
 # time limit, so two other nodes watch for it.
 watchers=$((SLURM_JOB_NUM_NODES < 3 ? SLURM_JOB_NUM_NODES : 3))
 srun "${tolerant[@]}" --job-name=watch --output=/dev/null --nodes=$watchers --ntasks=$watchers bash -c "
-    $(declare -p run_dir)
+    $(declare -p run_dir job)
     $(declare -f job_info bad_hosts hosts_in usable_nodes hosts_to_exclude retry requeue_without_bad_hosts)"'
     trap "" USR1
     while sleep 30; do
-        read -r state nodes < <(squeue --noheader --jobs="$SLURM_JOB_ID" --format="%T %N")
+        read -r state nodes < <(squeue --noheader --jobs="$job" --format="%T %N")
         if [[ $state = RUNNING ]] && [[ $(scontrol show hostnames "$nodes" | head -n 1) != "$1" ]]; then
             requeue_without_bad_hosts
         fi

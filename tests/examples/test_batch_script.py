@@ -164,20 +164,30 @@ def test_bad_hosts_are_excluded_while_the_job_still_fits(tmp_path, bad, variable
     assert (tmp_path / "calls").read_text().splitlines() == ["requeue 7", *updates]
 
 
-def test_the_watchers_of_the_batch_host_exclude_bad_hosts_too(tmp_path):
+@pytest.mark.parametrize(
+    ("array", "job"),
+    [
+        ({}, "7"),
+        ({"SLURM_ARRAY_JOB_ID": 7, "SLURM_ARRAY_TASK_ID": 2}, "7_2"),
+        # Another task of an array, or a job that such a task has submitted.
+        ({"SLURM_ARRAY_JOB_ID": 5, "SLURM_ARRAY_TASK_ID": 2}, "7"),
+    ],
+)
+def test_the_watchers_of_the_batch_host_exclude_bad_hosts_too(tmp_path, array, job):
     (tmp_path / "run/state").mkdir(parents=True)
     (tmp_path / "nodes").write_text(NODES)
     host = BadHost("c", round(time.time()) + 900, HostKind.MACHINE, (), "", "1")
     update_bad_hosts(tmp_path / "run", lambda _: BadHosts((host,)))
     tools = CLUSTER | {
-        "squeue": CLUSTER["squeue"].replace("*%x)", "*%N) echo RUNNING b ;; *%x)"),
+        "squeue": f'[[ $* = *"--jobs={job} "* ]] || exit\n'
+        + CLUSTER["squeue"].replace("*%x)", "*%N) echo RUNNING b ;; *%x)"),
         "sleep": "[[ $1 != 30 || ! -e calls ]]",
         "srun": """if [[ $* = *job-name=watch* ]]; then "${@: -5}"; exec touch watched; fi
             until [[ -e watched ]] || ((SECONDS > 25)); do :; done""",
     }
-    assert allocation(tmp_path, 0, [], tools=tools, SLURM_JOB_NODELIST="a") == 0
+    assert allocation(tmp_path, 0, [], tools=tools, SLURM_JOB_NODELIST="a", **array) == 0
     calls = (tmp_path / "calls").read_text().splitlines()
-    assert calls == ["requeue 7", "update JobId=7 ExcNodeList=c"]
+    assert calls == [f"requeue {job}", f"update JobId={job} ExcNodeList=c"]
 
 
 def test_the_code_of_a_killed_node_is_not_the_jobs(tmp_path):

@@ -12,7 +12,9 @@ from launch_checks import Expected, check_launch
 from launching import INTERVAL, wait_for
 from slurm_cluster import SlurmCluster
 
+from ftrain.comms.protocol.messages import HostKind
 from ftrain.launch.cli import main
+from ftrain.launch.common.run_files.bad_hosts import BadHost, BadHosts, update_bad_hosts
 
 pytestmark = [pytest.mark.end_to_end, pytest.mark.waits]
 
@@ -52,6 +54,22 @@ for word; do
 done
 exec {srun} "$@"
 """
+# In place of the command `ftrain`.  Task 0 of an array finishes and task 1 waits.  When they are
+# told to, the others exit with 75 once.
+ARRAY_TASK = """#!/bin/bash
+task=$SLURM_ARRAY_TASK_ID
+echo "$SLURM_JOB_ID $*" >> starts-$task
+until [[ $task = 0 || -e go-$task ]]; do sleep 0.1; done
+((task < 2 || $(wc -l < starts-$task) > 1)) || exit 75
+"""
+
+
+def documented_script(page):
+    text = (RECIPES.parents[1] / "docs/reference" / page).read_text()
+    (script,) = (
+        one for one in re.findall(r"(?s)```\w*\n(.*?)```", text) if "scontrol requeue" in one
+    )
+    return script if script.startswith("#!") else f"#!/bin/bash\n{script}"
 
 
 class SlurmRun(Run):
@@ -71,9 +89,7 @@ class SlurmRun(Run):
         )
 
     def submit_groups(self, *options):
-        text = (RECIPES.parents[1] / "docs/reference/replica_groups.md").read_text()
-        (script,) = re.findall(r"```\n(#!/bin/bash\n#SBATCH.*?)```", text, re.DOTALL)
-        (path := self.folder / "groups.sbatch").write_text(script)
+        (path := self.folder / "groups.sbatch").write_text(documented_script("replica_groups.md"))
         self.number = self.slurm.run("sbatch", "--parsable", *options, path, cwd=self.folder)
 
     def without_ftrain_on_the_host(self):
@@ -162,6 +178,44 @@ def test_the_job_gets_its_nodes_cores_whatever_the_default_binding(tmp_path, tmp
         run.ends("COMPLETED", restarts=0)
     assert int((tmp_path / "cores-n0").read_text()) >= 2
     assert int((tmp_path / "cores-n1").read_text()) >= 1  # the smaller node has not been refused
+
+
+@pytest.mark.parametrize("source", ["train.sbatch", "clusters.md", "replica_groups.md"])
+def test_a_task_of_an_array_requeues_only_itself(run, source):
+    folder, slurm, script = run.folder, run.slurm, RECIPES / source
+    if source.endswith(".md"):
+        (script := folder / "own.sbatch").write_text(documented_script(source))
+    (folder / "bin").mkdir()
+    (ftrain := folder / "bin/ftrain").write_text(ARRAY_TASK)
+    ftrain.chmod(0o755)
+    (folder / "run-3/state").mkdir(parents=True)
+    bad = BadHost("n0", round(time.time()) + 900, HostKind.MACHINE, (), "", "1")
+    update_bad_hosts(folder / "run-3", lambda _: BadHosts((bad,)))
+    submit = ("sbatch", "--parsable", "--array=0-3", "--nodes=1", "--time=60", "--requeue", script)
+    variables = {"RUN_DIR": f"{folder}/run-%a", "SPARES": "0", "PATH": f"{ftrain.parent}:{PATH}"}
+    array = slurm.run(*submit, cwd=folder, **variables)
+
+    def tasks(field):
+        time.sleep(0.3)  # this is polled, and starts processes
+        return [slurm.job(f"{array}_{task}")[field] for task in range(4)]
+
+    def starts(task):
+        return [
+            line for path in folder.glob(f"starts-{task}") for line in path.read_text().splitlines()
+        ]
+
+    wait_for(lambda: all(map(starts, range(4))) and tasks("JobState")[0] == "COMPLETED", 120)
+    assert starts(3)[0].split()[0] == array  # the last task has the array's own id
+    for task, restarts in ((3, ["0", "0", "0", "1"]), (2, ["0", "0", "1", "1"])):
+        (folder / f"go-{task}").touch()
+        wait_for(lambda task=task: tasks("Restarts")[task] == "1", 120)
+        assert tasks("Restarts") == restarts
+    (folder / "go-1").touch()
+    wait_for(lambda: tasks("JobState") == ["COMPLETED"] * 4, 120)
+    assert [len(starts(task)) for task in range(4)] == [1, 1, 2, 2]
+    if source == "train.sbatch":
+        assert tasks("ExcNodeList") == ["(null)"] * 3 + ["n0"]
+        assert all(f"--run-dir={folder}/run-{task} " in starts(task)[0] for task in range(4))
 
 
 @pytest.mark.timeout(600)
