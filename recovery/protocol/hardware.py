@@ -8,7 +8,7 @@ read is None or empty, and is never a finding.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ftrain.comms.protocol.messages import HardwareFinding
 
@@ -120,8 +120,17 @@ def numbered_as(first: Sequence[GpuState], now: Sequence[GpuState]) -> Sequence[
     if len(now) >= len(first):
         return now
     known = {gpu.uuid: gpu for gpu in now if gpu.uuid}
-    identified = len(known) == len(now)  # else it is unknown which one is missing
+    identified = all(gpu.uuid or gpu.lost for gpu in now)  # else it is unknown which is missing
     return [known.get(gpu.uuid, GpuState(lost=identified and bool(gpu.uuid))) for gpu in first]
+
+
+def still_lost(previous: Sequence[GpuState], now: Sequence[GpuState]) -> list[GpuState]:
+    """``now``, in which a GPU that was lost stays so until it gives its UUID."""
+    lost = {index for index, gpu in enumerate(previous) if gpu.lost}
+    return [
+        replace(gpu, lost=True) if index in lost and not gpu.uuid else gpu
+        for index, gpu in enumerate(now)
+    ]
 
 
 def gpus_of_job(

@@ -4,18 +4,29 @@ from __future__ import annotations
 
 import ctypes
 import importlib
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from ftrain.recovery.protocol.hardware import GPU_RESET, GpuState, PortState, gpu_name, numbered_as
+from ftrain.recovery.protocol.hardware import (
+    GPU_RESET,
+    GpuState,
+    PortState,
+    gpu_name,
+    numbered_as,
+    still_lost,
+)
 
 INFINIBAND = Path("/sys/class/infiniband")
 _EVENTS_MAX = 256  # in one reading
 _RECOVERY_ACTION = 230  # NVML_FI_DEV_GET_GPU_RECOVERY_ACTION, which nvidia-ml-py 12.560 lacks
 _FABRIC_COMPLETED = 3
+# Why a GPU that the driver counts has no handle, if the GPU is at fault: its power cables, its
+# interrupts, or "Unknown Error", which a lost GPU gives once NVML has been opened again.
+_NO_HANDLE = frozenset({8, 11, 999})
 
 
 class _FabricInfo(ctypes.Structure):
@@ -44,6 +55,7 @@ class GpuReader:
         self._nvml = load_nvml()
         self._open = False
         self._first: list[GpuState] = []
+        self._newest: Sequence[GpuState] = ()
         self._events: Any = None  # NVML records Xids only while this set exists
         self._registered: dict[int, int] = {}  # address of a handle -> index
         self._errors: set[int] = set()  # of the queries of the current GPU
@@ -65,7 +77,8 @@ class GpuReader:
             if (index := self._registered.get(_address(event.device), count)) < count:
                 gpus[index] = replace(gpus[index], xids=(*gpus[index].xids, event.eventData))
         self._first = self._first or gpus
-        return {gpu_name(i): gpu for i, gpu in enumerate(numbered_as(self._first, gpus))}
+        self._newest = still_lost(self._newest, numbered_as(self._first, gpus))
+        return {gpu_name(index): gpu for index, gpu in enumerate(self._newest)}
 
     def close(self) -> None:
         """Close the devices until the next :meth:`read`: an open GPU can't be reset."""
@@ -99,7 +112,8 @@ class GpuReader:
             )
         if nvml.NVML_ERROR_RESET_REQUIRED in self._errors:
             state = replace(state, recovery_action=GPU_RESET)
-        return replace(state, lost=nvml.NVML_ERROR_GPU_IS_LOST in self._errors)
+        has_no_handle = gpu is None and not _NO_HANDLE.isdisjoint(self._errors)
+        return replace(state, lost=has_no_handle or nvml.NVML_ERROR_GPU_IS_LOST in self._errors)
 
     def _nvlink_domain(self, gpu: object) -> str:
         """A name that GPUs share if NVLink connects them: the fabric's cluster and clique."""

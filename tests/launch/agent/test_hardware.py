@@ -26,7 +26,7 @@ from ftrain.launch.coordinator.features.hardware import JobHardware
 from ftrain.launch.reporting.diagnosis import DiagnosisSummary, report_lines
 from ftrain.launch.selftest import rdma
 from ftrain.launch.selftest.hardware import describe_gpus, describe_ports
-from ftrain.recovery.protocol.hardware import GpuState, gpus_of_job, numbered_as
+from ftrain.recovery.protocol.hardware import GpuState, gpus_of_job, numbered_as, still_lost
 from ftrain.recovery.protocol.membership.node import Phase
 
 HEALTHY = GpuState(recovery_action=0, ecc_errors=3, nvlinks=frozenset({0, 1}), clock_reasons=0)
@@ -81,6 +81,15 @@ def test_a_gpu_that_the_driver_drops_is_lost_and_the_others_keep_their_numbers()
     a, b, c = (GpuState(uuid=name) for name in "abc")
     assert numbered_as([a, b, c], [a, c]) == [a, GpuState(lost=True), c]
     assert not any(gpu.lost for gpu in numbered_as([a, b, c], [a, GpuState()]))
+    lost = GpuState(lost=True)
+    assert numbered_as([a, b, c], [a, lost]) == [a, lost, lost]
+
+
+def test_a_lost_gpu_stays_lost_until_it_answers():
+    a, b = (GpuState(uuid=name) for name in "ab")
+    lost, silent = GpuState(lost=True), GpuState()
+    assert still_lost([a, lost], [silent, silent]) == [silent, lost]
+    assert still_lost([a, lost], [a, b]) == [a, b]
 
 
 def set_port(root, device, state, downed=None):
