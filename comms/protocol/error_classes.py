@@ -41,11 +41,14 @@ _DEVICE_FAULT = _any_of(
     r"GPU is lost",
     r"GPU requires reset",
 )
+_MISSING_GPU = re.compile(r"invalid device ordinal")
 _HARDWARE = _any_of(
     _DEVICE_FAULT.pattern,
+    _MISSING_GPU.pattern,  # the last rank's error, once CUDA counts one GPU fewer
     r"over nvlink or a hardware error",
     r"CUDA(?: [eE]rror:)? unknown error",
-    r"Cuda failure 999",
+    r"Cuda failure (?:999|'unknown error')",
+    r"nvmlDeviceGetHandleByIndex\(\d+\) failed: Unknown Error",  # NCCL opens all GPUs of its host
     r"system not yet initialized",  # NVSwitch's fabric manager is down
     r"busy or unavailable",
     r"no CUDA-capable device",
@@ -73,6 +76,17 @@ _TIMEOUT = _any_of(
     r"(?:NCCL|collective) operation timed out",
     r"Work timed out during finalize",
 )
+# nccl2 gives these after any error of its communicator, and has only logged which one it was.
+_AFTER_LOGGED_ERROR = _any_of(
+    r"NCCL operation failed",
+    r"timeout watchdog detected operation error",
+    r"NCCL communicator was aborted after a previous error",
+)
+# Without NCCL's last error, which nccl2's watchdog leaves out.
+_BARE_SYSTEM_ERROR = re.compile(
+    r"(?:ncclSystemError|unhandled system error)"
+    r"(?![\s\S]*Last [eE]rror:\s*(?!Unknown NCCL Error)\S)"
+)
 _PEER = _any_of(
     _TIMEOUT.pattern,
     r"Connection (?:reset|closed|refused|timed out|was likely closed)",
@@ -90,9 +104,8 @@ _PEER = _any_of(
     r"Socket recv failed",
     r"Proxy Call to rank \d+ failed",
     r"Got completion from peer",
-    # Without a local reason.
-    r"(?:ncclSystemError|unhandled system error)"
-    r"(?![\s\S]*Last [eE]rror:\s*(?!Unknown NCCL Error)\S)",
+    _AFTER_LOGGED_ERROR.pattern,
+    _BARE_SYSTEM_ERROR.pattern,
     r"NCCL timeout in",
     r"NCCL communicator was aborted",
     r"dump signal",
@@ -120,6 +133,11 @@ _WATCHDOG = re.compile(r"(?:\[PG [^\]]*\] )?Process group watchdog thread termin
 _MONITOR = re.compile(r"Terminating the process after attempting to dump debug info[^\n]*")
 _NCCL2_ABORT = re.compile(r"Aborting process on rank \d+ due to (?:(?:timeout|error) - )?")
 _NCCL2_CUDA = re.compile(r"\[TC\][^\n]*?CUDA error during \w+ event query: ")
+_NCCL2_ASYNC = re.compile(
+    r"\[TC\][^\n]*?(?:nccl hit async|Async) error on rank \d+: ([^\n]+?)"
+    r"(?: \(reconfigurable mode\))?$",
+    re.MULTILINE,
+)
 _TERMINATE = re.compile(r"terminate called after throwing an instance of '([^'\n]+)'\s+what\(\): +")
 _TRACE = _any_of(
     r"Exception raised from",
@@ -176,6 +194,16 @@ def is_hardware_error(text: str) -> bool:
     return bool(_HARDWARE.search(text))
 
 
+def is_missing_gpu(text: str) -> bool:
+    """Whether a hardware error is about a GPU's number, which may also be the script's mistake."""
+    return bool(_MISSING_GPU.search(text))
+
+
+def may_be_own_network(text: str) -> bool:
+    """Whether NCCL gives this error both for a lost peer and for a failure of the rank's card."""
+    return bool(_BARE_SYSTEM_ERROR.search(text))
+
+
 def is_device_fault(text: str) -> bool:
     """Whether a hardware error is one that no driver, image or setting can cause."""
     return bool(_DEVICE_FAULT.search(text))
@@ -193,6 +221,19 @@ def gpu_error_line(text: str) -> str:
     return line
 
 
+def follows_logged_error(text: str) -> bool:
+    """Whether an error only says that NCCL has failed, and :func:`logged_error` may say why."""
+    return classify(text) is ErrorClass.PEER and bool(_AFTER_LOGGED_ERROR.search(text))
+
+
+def logged_error(stderr: str) -> str:
+    """The error of a communicator that nccl2 has logged; empty if there is none."""
+    if found := _NCCL2_CUDA.search(stderr):
+        return _error_text("c10::DistBackendError", stderr[found.end() :])
+    results = _NCCL2_ASYNC.findall(stderr)
+    return f"c10::DistBackendError: nccl hit async error: {results[-1]}" if results else ""
+
+
 def abort_error(stderr: str) -> str:
     """The error for which a process aborted, from the end of its stderr; empty if it gave none."""
     if found := _WATCHDOG.search(stderr):  # the first one: the others follow from it
@@ -206,4 +247,8 @@ def abort_error(stderr: str) -> str:
         name, rest = uncaught[-1][1], stderr[uncaught[-1].end() :]
     else:
         return ""
+    return _error_text(name, rest)
+
+
+def _error_text(name: str, rest: str) -> str:
     return f"{name}: {_TRACE.split(rest[:_MESSAGE_CHARACTERS_MAX])[0].strip()}"

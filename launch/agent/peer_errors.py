@@ -10,7 +10,7 @@ import math
 import re
 import time
 
-from ftrain.comms.protocol.error_classes import ErrorClass, abort_error, classify
+from ftrain.comms.protocol.error_classes import ErrorClass, abort_error, classify, logged_error
 
 _HOLD_S = 3.0  # a rank that lives this long after its error has not failed of it
 _HELD_BYTES_MAX = 1 << 20
@@ -41,6 +41,7 @@ class PeerErrorFilter:
         self._held = b""  # tracebacks of peers' errors
         self._open = b""  # a traceback without its last line, or everything since an abort began
         self._aborts_for_peer = False  # nccl2 has announced that
+        self._logged = ""  # the error that nccl2 has logged before that
 
     def take(self, data: bytes) -> bytes:
         """What to show now; empty ``data`` is the end."""
@@ -50,8 +51,11 @@ class PeerErrorFilter:
             self._held = b""
             return self.flush() * (not hidden)
         shown, rest, self._open = b"", self._open + data, b""
+        if b"[TC]" in data:
+            self._logged = logged_error(data.decode(errors="replace")) or self._logged
         if b"Aborting process on rank" in data:
-            self._aborts_for_peer = _is_peers(abort_error(rest.decode(errors="replace")))
+            error = self._logged or abort_error(rest.decode(errors="replace"))
+            self._aborts_for_peer = _is_peers(error)
         if self._aborts_for_peer and (stacks := _STACKS.search(rest)):
             rest, self._open = rest[: stacks.start()], rest[stacks.start() :]
         while (b"Traceback (" in rest or b"terminate" in rest) and (start := _START.search(rest)):

@@ -20,8 +20,10 @@ from ftrain.comms.protocol.error_classes import (
     ErrorClass,
     abort_error,
     classify,
+    follows_logged_error,
     gpu_error_line,
     is_hardware_error,
+    logged_error,
 )
 from ftrain.comms.protocol.messages import (
     CheckOutcome,
@@ -121,6 +123,12 @@ class LocalRank:
 
         An error in a C++ thread, such as NCCL's watchdog, aborts the process and is only in stderr.
         """
+        error = self._written_error()
+        if error.kind != FailureKind.EXCEPTION or not follows_logged_error(error.line):
+            return error
+        return replace(error, line=logged_error(self.stderr.text(_STDERR_WAIT_S)) or error.line)
+
+    def _written_error(self) -> RankError:
         raised = read_error_file(self.placement.error_file)
         if self.prints_errors and not (raised.line or self.aborted):
             return RankError(self._printed_error())

@@ -85,6 +85,8 @@ PEER = [
     nccl("system", "socketStartConnect: Connect to 10.0.0.2<47> failed : Connection refused"),
     nccl("system"),
     "RuntimeError: NCCL operation timed out",
+    f"{BACKEND}NCCL operation failed",
+    "c10::DistBackendError: timeout watchdog detected operation error",
     "RuntimeError: Work timed out during finalize",
     f"RuntimeError: NCCL Async Error: {RESULTS['remote'][0]}",
     f"c10::DistBackendError: nccl hit async error: {RESULTS['system'][0]}",
@@ -123,6 +125,12 @@ HARDWARE = [
     "RuntimeError: CUDA error: CUDA-capable device(s) is/are busy or unavailable",
     "RuntimeError: No CUDA GPUs are available",
     nccl("cuda", "Cuda failure 999 'unknown error'"),
+    nccl("cuda", "Cuda failure 'unknown error'"),
+    nccl("system", "nvmlDeviceGetHandleByIndex(3) failed: Unknown Error"),
+    "torch.AcceleratorError: CUDA error: invalid device ordinal",
+    "RuntimeError: Unexpected error from cudaGetDeviceCount(). Did you run some cuda functions "
+    "before calling NumCudaDevices() that might have already set an error? Error 101: invalid "
+    "device ordinal",
     f"{TE}CUDA Error: uncorrectable ECC error encountered",
     f"{TE}CUDA Error: unknown error",
 ]

@@ -682,7 +682,7 @@ class Cluster:
         self.hardware.add(fault, node.number)
 
     _fault_bad_node = _fault_bad_rank = _fault_bad_script = _fault_bad_kernel = _break_hardware
-    _fault_stuck = _fault_unhealthy = _fault_dead_gpu = _break_hardware
+    _fault_stuck = _fault_unhealthy = _fault_dead_gpu = _fault_dead_card = _break_hardware
 
     def _fault_needs_reset(self, fault: Fault, node: SimNode) -> None:
         """A reading says so, or (``ticks`` is 0) no longer.  The node's ranks run all the same."""

@@ -72,6 +72,8 @@ class Hardware:
         if self.has("dead_gpu", node):
             self._read_later(self._cluster.nodes[node])
             return "CUDA error: unspecified launch failure"
+        if self.has("dead_card", node):
+            return "c10::DistBackendError: nccl hit async error: unhandled system error"
         if self.has("bad_rank", rank) or self.has("bad_script", 0):
             return "IndexError: label out of range"
         if self.has("bad_kernel", 0) and self._cluster.rng.random() < 0.02:

@@ -65,7 +65,7 @@ def lasting(seed, kind, **options):
     return Schedule(seed, Options(**world), tuple(sorted(faults, key=lambda fault: fault.at)))
 
 
-@pytest.mark.parametrize("kind", ["bad_node", "stuck", "unhealthy"])
+@pytest.mark.parametrize("kind", ["bad_node", "dead_card", "stuck", "unhealthy"])
 @pytest.mark.parametrize("seeds", [2, pytest.param(4, marks=pytest.mark.soak)])
 def test_a_node_that_stays_broken_is_replaced_and_no_state_is_lost(seeds, kind):
     for seed in range(seeds):
@@ -223,13 +223,15 @@ def test_mistakes_that_only_a_lasting_fault_shows(monkeypatch):
     schedule = replace(schedule, faults=schedule.faults + late)
     for machines, rehired in ((None, False), (forgets, True)):
         assert ("ECC" in simulate(schedule, machines).incidents[-1].cause) == rehired
+    monkeypatch.setattr(blame, "may_be_own_network", lambda _: False)
+    assert "no progress" in failure(lasting(0, "dead_card"))
     monkeypatch.setattr(Blame, "refuted", lambda *_: ())
     assert "no progress" in failure(lasting(0, "bad_rank", max_restarts=6))  # it swaps for ever
 
 
 @pytest.mark.parametrize(
     ("name", "mutant"),
-    [("_weight", lambda symptom: 1), ("_symptom", lambda failure: failure.cause)],
+    [("_weight", lambda symptom: 1), ("symptom_of", lambda failure: failure.cause)],
 )
 def test_mistakes_that_quarantine_healthy_nodes_for_a_kernel(monkeypatch, name, mutant):
     monkeypatch.setattr(blame, name, mutant)

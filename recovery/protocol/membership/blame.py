@@ -12,10 +12,10 @@ nothing has been trained since anything that happened in that epoch or later.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from ftrain.comms.protocol.error_classes import error_type, is_hardware_error
+from ftrain.comms.protocol.error_classes import error_type, is_hardware_error, may_be_own_network
 from ftrain.comms.protocol.messages import FailureKind, NodePlace, RankFailure
 from ftrain.recovery.protocol.membership.roster import (
     GPU_KINDS,
@@ -146,7 +146,8 @@ def _weight(symptom: str) -> int:
     return 2 if symptom in GPU_KINDS.values() else 1
 
 
-def _symptom(failure: RankFailure) -> str:
+def symptom_of(failure: RankFailure) -> str:
+    """A text that is equal when the same thing happens again."""
     # The wording of a faulty kernel's error depends on which library's call notices it.
     if failure.kind in GPU_KINDS.values() and not is_hardware_error(failure.cause):
         return failure.kind
@@ -167,13 +168,28 @@ def faults_of(trouble: Trouble, places: Sequence[NodePlace]) -> tuple[NodeFault,
     """One fault for each node that had one; none if something else explains the failures."""
     if not may_be_a_nodes_fault(trouble):
         return ()
+    return _first_faults((one for one in trouble.failures if not is_consequence(one)), places)
+
+
+def network_faults(trouble: Trouble, places: Sequence[NodePlace]) -> tuple[NodeFault, ...]:
+    """If every rank only says that it lost a peer: the nodes whose network card may be the cause.
+
+    The first report stops the other nodes' ranks, so a single such node was the first to fail.
+    """
+    if not may_be_a_nodes_fault(trouble) or not all(map(is_consequence, trouble.failures)):
+        return ()
+    return _first_faults((one for one in trouble.failures if may_be_own_network(one.cause)), places)
+
+
+def _first_faults(
+    failures: Iterable[RankFailure], places: Sequence[NodePlace]
+) -> tuple[NodeFault, ...]:
     node_of = ranks_to_nodes(places)
     node_ranks = {place.node: number for number, place in enumerate(places)}
     faults: dict[int, NodeFault] = {}
-    for failure in trouble.failures:
-        node = node_of.get(failure.rank)
-        if node is not None and not is_consequence(failure):
+    for failure in failures:
+        if (node := node_of.get(failure.rank)) is not None:
             own_error = failure.kind in OWN_ERROR_KINDS
-            fault = NodeFault(node, node_ranks[node], _symptom(failure), failure.cause, own_error)
+            fault = NodeFault(node, node_ranks[node], symptom_of(failure), failure.cause, own_error)
             faults.setdefault(node, fault)
     return tuple(faults.values())

@@ -332,6 +332,11 @@ class Quarantine:
         blame = replace(self.state.blame, hardware_errors=errors)
         self._change(replace(self.state, blame=blame))
 
+    def blame_script(self, symptom: str) -> None:
+        """Only the script can have caused ``symptom``, so it counts against no node."""
+        blame = self.state.blame.with_script_symptom(symptom, self._now)
+        self._change(replace(self.state, blame=blame))
+
     def mark_broken(self, report: NodeReport, text: str, *, by_errors: bool = False) -> None:
         """Quarantine a node for the evidence in ``text``, even if nothing can replace it."""
         entry = self.entry(report.node)

@@ -29,6 +29,38 @@ def test_a_survivors_timeout_is_a_consequence_of_a_cuda_error(tmp_path):
     assert Trouble(tuple(failures)).describe(()) == f"rank 1 raised {texts[1]}"
 
 
+LOG = "[rank1]:[E1229 21:14:56.704460203 ProcessGroupNCCLUtils.cpp:351] [TC][rank=1][name=0] "
+FAILED = "torch.distributed.DistBackendError: NCCL operation failed"
+ASYNC = "c10::DistBackendError: nccl hit async error: "
+SYSTEM = "unhandled system error (run with NCCL_DEBUG=INFO for details)"
+REMOTE = "remote process exited or there was a network error"
+INTERNAL = "internal error - please report this issue to the NCCL developers"
+MISALIGNED = "CUDA error: misaligned address"
+
+
+@pytest.mark.parametrize("status", [1 << 8, signal.SIGABRT, None], ids=["exits", "aborts", "waits"])
+@pytest.mark.parametrize(
+    ("logged", "cause", "consequence"),
+    [
+        ("", FAILED, True),
+        (f"nccl hit async error on rank 1: {REMOTE}", ASYNC + REMOTE, True),
+        (f"nccl hit async error on rank 1: {SYSTEM}", ASYNC + SYSTEM, True),
+        (f"Async error on rank 1: {SYSTEM} (reconfigurable mode)", ASYNC + SYSTEM, True),
+        (f"nccl hit async error on rank 1: {INTERNAL}", ASYNC + INTERNAL, False),
+        (f"CUDA error during end event query: {MISALIGNED}", MISALIGNED, False),
+    ],
+)
+def test_a_failed_wait_is_judged_by_what_nccl2_has_logged(
+    tmp_path, status, logged, cause, consequence
+):
+    rank = LocalRank(RankPlacement(0, 0, tmp_path, None), None, -1, pid=1, status=status)
+    Path(rank.placement.error_file).write_text(f'{{"message": "{FAILED}"}}')
+    rank.stderr.take(f"{LOG}{logged}\n{LOG}Waiting 15000ms for health check\n".encode())
+    rank.stderr.take(b"")
+    failure = RankGroup(None, (rank,)).failure(rank, 1)
+    assert (failure.cause, is_consequence(failure)) == (cause, consequence)
+
+
 @pytest.mark.parametrize(("written", "kind"), [("restore", "restore"), ("custom", "exception")])
 def test_an_unknown_kind_in_the_error_file_counts_as_an_exception(tmp_path, written, kind):
     rank = LocalRank(RankPlacement(0, 0, tmp_path, None), None, -1, pid=1, status=1 << 8)

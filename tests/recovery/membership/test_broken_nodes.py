@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 from coordinated_job import IDLE, LEASE, STOPPED, Job
-from test_quarantine_policy import LOST, POLICY, Steered, hold
+from test_quarantine_policy import LOST, POLICY, SYSTEM, Steered, hold
 
 from ftrain.comms.protocol.messages import HostId, NodeGone, Phases, RankFailure, VersionId
 from ftrain.recovery.protocol.membership import requeues
@@ -19,6 +19,7 @@ from ftrain.recovery.protocol.membership.warm_spares import moved_to_warm_spares
 ECC = {"kind": "cuda", "cause": "CUDA error: uncorrectable ECC error encountered"}
 DRIVER = {"kind": "cuda", "cause": "CUDA error: CUDA unknown error"}
 KERNEL = {"kind": "cuda", "cause": "CUDA error: an illegal memory access was encountered"}
+ORDINAL = {"kind": "cuda", "cause": "CUDA error: invalid device ordinal"}
 BUG = {"kind": "exception", "cause": "ValueError: bad shape"}
 KILL = {"kind": "signal", "cause": "SIGKILL"}
 UNHEALTHY = "its health command failed"
@@ -104,6 +105,30 @@ def test_a_drivers_error_counts_only_once_the_set_up_has_worked(trained, end):
     if trained:
         has_trained(job)
     assert fail_until_the_end(job, 1, **DRIVER) == end
+
+
+@pytest.mark.parametrize(
+    ("trained", "first", "end"),
+    [
+        pytest.param(True, KERNEL, (75, 2), id="a GPU fails and is gone"),
+        pytest.param(True, ORDINAL, (1, 3), id="the script names a wrong GPU in its evaluation"),
+        pytest.param(False, ORDINAL, (1, 3), id="more ranks than GPUs"),
+    ],
+)
+def test_a_missing_gpu_counts_only_if_it_was_there(trained, first, end):
+    job = Steered(spares=0)
+    if trained:
+        has_trained(job)
+    job.crash(1, **first)
+    job.say(phases=Phases())  # the new ranks never train
+    assert fail_until_the_end(job, 1, **ORDINAL) == end
+    assert list(broken(job)) == [1] * (end[0] == 75)
+
+
+def test_a_system_error_of_nccl_hides_no_lost_gpu_of_another_node():
+    job = Steered(spares=0)
+    job.say(1, hardware=LOST)
+    assert fail_until_the_end(job, 0, kind="exception", cause=SYSTEM) == (75, 4)
 
 
 @pytest.mark.parametrize(

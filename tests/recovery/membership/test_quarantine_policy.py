@@ -150,6 +150,34 @@ def test_what_counts_against_no_node(nodes, kind, cause):
     assert job.state == ((0, 1), [])
 
 
+SYSTEM = "c10::DistBackendError: nccl hit async error: unhandled system error (run with NCCL_DEBUG"
+REMOTE = "c10::DistBackendError: nccl hit async error: remote process exited or there was a network"
+FAILED = "torch.distributed.DistBackendError: NCCL operation failed"
+
+
+@pytest.mark.parametrize(
+    ("attempts", "replaced"),
+    [
+        pytest.param([{1: SYSTEM}] * 2, [1], id="a dead card"),
+        pytest.param([{0: REMOTE, 1: SYSTEM}] * 2, [1], id="a dead card and its peer"),
+        pytest.param([{0: SYSTEM}, {1: SYSTEM}], [], id="another node each time"),
+        pytest.param([{0: SYSTEM, 1: SYSTEM}] * 3, [], id="all nodes"),
+        pytest.param([{1: REMOTE}] * 3, [], id="only a peer"),
+        pytest.param([{0: SYSTEM, 1: "SIGSEGV"}] * 2, [1], id="a crash and a system error"),
+        pytest.param([{0: FAILED, 1: "SIGSEGV"}] * 2, [1], id="a crash and a failed wait"),
+    ],
+)
+def test_which_of_nccls_errors_count_against_their_node(attempts, replaced):
+    job = Steered()
+    for causes in attempts:
+        for node, cause in causes.items():
+            kind = "signal" if cause == "SIGSEGV" else "exception"
+            job.say(node, failures=(RankFailure(node, kind, cause, 5),))
+        job.rest()
+        job.go()
+    assert job.state == ((0, 2) if replaced else (0, 1), replaced)
+
+
 def test_a_peer_that_only_reports_the_loss_is_not_blamed():
     job = Steered()
     for _ in range(2):

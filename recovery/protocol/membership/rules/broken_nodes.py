@@ -21,9 +21,15 @@ from ftrain.comms.protocol.error_classes import (
     error_type,
     is_device_fault,
     is_hardware_error,
+    is_missing_gpu,
 )
 from ftrain.comms.protocol.messages import FailureKind, NodeReport, RankFailure
-from ftrain.recovery.protocol.membership.blame import NodeFault, faults_of, may_be_a_nodes_fault
+from ftrain.recovery.protocol.membership.blame import (
+    NodeFault,
+    faults_of,
+    may_be_a_nodes_fault,
+    symptom_of,
+)
 from ftrain.recovery.protocol.membership.decisions import GiveUp
 from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.journal import Journal
@@ -59,6 +65,12 @@ class BrokenNodes:
             return False
         hard = self._journal.hard
         quarantine = self._nodes.quarantine
+        # CUDA counts the GPUs once in a process, so one that goes missing first causes another
+        # error.  If a wrong number ends ranks that have trained, the script has chosen it.
+        if hard.epoch == hard.row_epoch == hard.script.trained_epoch:
+            for failure in trouble.failures:
+                if is_missing_gpu(failure.cause):
+                    quarantine.blame_script(symptom_of(failure))
         quarantine.count_hardware_errors(self._hardware_errors(trouble), hard.epoch, hard.row_epoch)
         repeats = max(_REPEATS_MIN, quarantine.policy.failures_max)
         return self._find(trouble, self._suspects(trouble), repeats)
@@ -144,6 +156,9 @@ class BrokenNodes:
 
     def _is_of_the_hardware(self, failure: RankFailure) -> bool:
         if failure.kind != FailureKind.CUDA:
+            return False
+        of_the_script = dict(self._nodes.quarantine.state.blame.script_symptoms)
+        if is_missing_gpu(failure.cause) and symptom_of(failure) in of_the_script:
             return False
         # A wrong image or command line also gives errors such as "No CUDA GPUs are available".
         # They point at the hardware only if the same set-up has trained, here or on other hosts.

@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from ftrain.comms.protocol.messages import MemoryLevel
 from ftrain.recovery.protocol.membership import records, saving, step_down
-from ftrain.recovery.protocol.membership.blame import faults_of, lost_a_peer
+from ftrain.recovery.protocol.membership.blame import faults_of, lost_a_peer, network_faults
 from ftrain.recovery.protocol.membership.decisions import Enter, GiveUp
 from ftrain.recovery.protocol.membership.job_nodes import JobNodes
 from ftrain.recovery.protocol.membership.journal import Journal
@@ -199,7 +199,8 @@ class Failures:
         is_broken = self._broken.judge(trouble)
         taken_out = bool(self._resets.take_out(nodes.members)) or is_broken
         blames = self._blames_nodes and not (taken_out or excused)
-        faults = faults_of(trouble, nodes.places) if blames else ()
+        places = nodes.places
+        faults = (faults_of(trouble, places) or network_faults(trouble, places)) if blames else ()
         fault = quarantine.blame(faults, hard.epoch, hard.row_epoch) if faults else None
         step = self._last_failed_step()
         swapped = fault is not None and quarantine.swap_failing(
