@@ -2,7 +2,7 @@
 
 Nothing is launched, and of ftrain's dependencies only msgspec is needed.  The defaults are
 published, measured on CPUs or assumed: docs/reference/when_it_pays.md has their sources, and the
-limits of the calculation.
+limits of the calculation.  --measured takes the costs on a GPU from the results of one_gpu.py.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from typing import Any
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # ftrain need not be installed
 
 from loss_model import Job, expected_share, periodic_loss_share
+from one_gpu_inputs import measured_inputs
 
 from ftrain.checkpoint.interval import Interval, best_interval_s
 from ftrain.comms.protocol.messages import MemoryLevel
@@ -106,7 +107,10 @@ def figure(
 
 @dataclass
 class Figures:
-    """The inputs for one job.  Those that are not given get their defaults."""
+    """The inputs for one job.  Those that are not given get their defaults.
+
+    Like a default, an input may be a function of the fields before it.
+    """
 
     gpus: int
     gpus_per_node: int = figure(8, "assumed", "GPUs of a node", 1)
@@ -144,6 +148,9 @@ class Figures:
     setup_s: float = figure(
         lambda f: f.restart_s - f.load_s, "assumed", "ftrain's restart without the restore", 0
     )
+    restore_s: float = figure(
+        lambda f: f.duration_s("Restore from memory"), "measured", "ftrain's restore from memory", 0
+    )
     save_s: float = figure(0.78, "published", "training time that a cheap DCP save takes")
     slow_save_s: float = figure(
         lambda f: max(f.save_s, by_size(SLOW_SAVE_S, f.gpus)),
@@ -152,7 +159,7 @@ class Figures:
     )
     write_s: float = figure(67, "published", "time to write a checkpoint, in both systems", 0)
     snapshot_s: float = figure(
-        lambda f: f.state_gb / min(f.gpus, f.gpus_per_node) / GPU_COPY_GB_PER_S,
+        lambda f: f.gpu_state_gb / GPU_COPY_GB_PER_S,
         "assumed",
         "time for which a snapshot blocks training",
     )
@@ -166,9 +173,9 @@ class Figures:
 
     def __post_init__(self) -> None:
         for one in INPUTS:
-            if getattr(self, one.name) is None:
-                default = one.metadata["default"]
-                setattr(self, one.name, default(self) if callable(default) else default)
+            if (value := getattr(self, one.name)) is None:
+                value = one.metadata["default"]
+            setattr(self, one.name, value(self) if callable(value) else value)
         if self.load_s > self.restart_s:
             raise ValueError(f"--load-s is a part of --restart-s, which is {self.restart_s:.0f}")
         if self.slow_save_s < self.save_s:
@@ -188,6 +195,11 @@ class Figures:
     def nodes(self) -> int:
         """The nodes that train."""
         return math.ceil(self.gpus / self.gpus_per_node)
+
+    @property
+    def gpu_state_gb(self) -> float:
+        """The state of one GPU."""
+        return self.state_gb / min(self.gpus, self.gpus_per_node)
 
     @property
     def mtbf_s(self) -> float:
@@ -263,7 +275,7 @@ def ftrain_pause_s(job: Figures) -> float:
     detection = CONFIG.detection
     stall_s = NCCL_STALL_S if job.nodes > 1 else detection.hang_s
     hang_s = max(stall_s, detection.hang_steps * job.step_s)
-    rank_s = job.setup_s + job.duration_s("Restore from memory")
+    rank_s = job.setup_s + job.restore_s
     if not job.spares:  # the survivors write a checkpoint, and the job is requeued
         save_s = max(job.write_s, job.duration_s("Save without 1 of 8")) if job.has_parity else 0.0
         node_s = save_s + job.queue_s + job.restart_s
@@ -376,7 +388,7 @@ def break_even_report(given: Mapping[str, Any]) -> str:
     """The break-even for each kind of save, true failure rate and step cost."""
     costs_s = [LOW_STEP_COST_S, STEP_COST_S, HIGH_STEP_COST_S]
     if "step_cost_s" in given:
-        costs_s = [given["step_cost_s"]]
+        costs_s = [Figures(COLUMNS[-1], **given).step_cost_s]
     rows = []
     for saves in ("Cheap", "Costly"):
         for name, factor in MTBF_FACTORS.items():
@@ -402,12 +414,12 @@ def flag(name: str) -> str:
     return "--" + name.replace("_", "-")
 
 
-def report(jobs: Sequence[Figures], given: Sequence[str]) -> str:
-    """The inputs with their origins, and the results."""
+def report(jobs: Sequence[Figures], origins: Mapping[str, str]) -> str:
+    """The inputs and the results.  ``origins`` are those of the inputs that are no defaults."""
     sizes = [f"{job.gpus:,} GPUs" for job in jobs]
     inputs = []
     for one in INPUTS:
-        origin = "yours" if one.name in given else one.metadata["origin"]
+        origin = origins.get(one.name, one.metadata["origin"])
         if origin == "published" and callable(one.metadata["default"]):
             origin = "from published figures"
         values = [getattr(job, one.name) for job in jobs]
@@ -453,6 +465,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         action="store_true",
         help="find the sizes at which ftrain begins to lose less than tuned torchrun",
     )
+    parser.add_argument(
+        "--measured", type=Path, metavar="FILE", help="results of one_gpu.py; flags override them"
+    )
     for one in INPUTS:
         about = one.metadata
         default = "calculated" if callable(about["default"]) else f"{about['default']:.4g}"
@@ -465,17 +480,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = vars(parser.parse_args(arguments))
     gpus = options.pop("gpus")
     break_even = options.pop("break_even")
+    results = options.pop("measured")
     given = {name: value for name, value in options.items() if value is not None}
+    origins = dict.fromkeys(given, "yours")
     if break_even and "mtbf_h" in given:
         parser.error("--mtbf-h holds for one size, so give it with --gpus, not with --break-even")
     try:
+        if results is not None:
+            gpu, measured = measured_inputs(results)
+            given = measured | given
+            origins = dict.fromkeys(measured, f"measured on one {gpu}") | origins
         if break_even:
             print(break_even_report(given))
             return
         jobs = [Figures(count, **given) for count in gpus]
     except ValueError as error:
         parser.error(str(error))
-    print(report(jobs, list(given)))
+    print(report(jobs, origins))
 
 
 if __name__ == "__main__":

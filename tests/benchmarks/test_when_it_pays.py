@@ -61,7 +61,7 @@ def test_the_page_has_the_printed_results_and_inputs(printed):
     assert results(PAGE)[:13] == results(output)
     inputs = {row[0]: row[1:6] for row in rows(output)}
     on_page = [row for row in rows(PAGE) if "`--" in row[0]]
-    assert len(on_page) == 18
+    assert len(on_page) == 19
     for name, *values, _origin in on_page:
         assert values * (5 // len(values)) == inputs[name.split("`")[1]], name
 
