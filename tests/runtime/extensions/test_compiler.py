@@ -1,6 +1,8 @@
 """What a restart reuses of torch.compile's work.  test_warm_spares.py has a launch."""
 
 import os
+import subprocess
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -34,6 +36,7 @@ def found_in(directory):
 
 def test_a_host_gets_the_files_that_it_lacks_and_can_run(handoff, tmp_path, monkeypatch):
     contents = {"graphs/a": b"graph", "ab/k.so": b"library", "ab/k.best_config": b"{}"}
+    contents["ab/k.so.load_ok"] = b""
     publish(handoff, 0, contents)
     (tmp_path / "same/graphs").mkdir(parents=True)
     (tmp_path / "same/graphs/a").write_bytes(b"its own")
@@ -83,30 +86,71 @@ def test_a_killed_compiler_leaves_no_library(tmp_path):
     assert Path(builder.get_target_file_path()).read_text() == "half and half"
 
 
-@pytest.mark.slow
-def test_a_restarted_rank_takes_its_own_kernels_from_a_shared_cache(handoff, tmp_path, monkeypatch):
+@contextmanager
+def rank_on_host(handoff, rank, directory):
+    """Inductor's caches as they are in a rank that has this cache directory."""
     from torch._inductor import codecache
+    from torch.compiler._cache import CacheArtifactManager
+
+    with pytest.MonkeyPatch.context() as patch, CacheArtifactManager.with_fresh_cache():
+        patch.setenv("TORCHINDUCTOR_CACHE_DIR", str(directory))
+        own = caches._RankCaches(handoff, rank, codecache)
+        own.wrap_torch()
+        try:
+            yield
+        finally:
+            own._queue.close(60)
+            caches.stop_sharing()
+
+
+@pytest.mark.slow
+def test_a_spare_tests_no_instruction_set_that_a_warm_cache_had_passed(
+    handoff, tmp_path, monkeypatch
+):
+    from torch._inductor.codecache import FxGraphCache
     from torch._inductor.cpu_vec_isa import VecISA
-    from torch._inductor.remote_cache import LocalCacheBackend
+
+    class Plain(VecISA):
+        """Builds without torch's headers, which take seconds."""
+
+        _macro, _arch_flags = ("PLAIN",), ""
+
+    commands, run = [], subprocess.run
+
+    def recorded(command, **options):
+        commands.append(command)
+        return run(command, **options)
+
+    def check():
+        """Returns how many libraries the check has built, and how many it has tried to load."""
+        commands.clear()
+        list(FxGraphCache.iterate_over_candidates(True, None, "fkey"))
+        assert Plain().check_build("int unused;")
+        return [sum(option in command for command in commands) for option in ("-o", "-c")]
+
+    monkeypatch.setattr(subprocess, "run", recorded)
+    with rank_on_host(Handoff(str(tmp_path / "earlier run")), 0, tmp_path / "host"):
+        assert check() == [1, 1]
+    with rank_on_host(handoff, 0, tmp_path / "host"):
+        assert check() == [0, 0]
+    with rank_on_host(handoff, 1, tmp_path / "spare"):
+        assert check() == [0, 0]
+    monkeypatch.setattr(files, "_cpu", lambda: "another")
+    with rank_on_host(handoff, 2, tmp_path / "other"):
+        assert check() == [1, 1]
+
+
+@pytest.mark.slow
+def test_a_restarted_rank_takes_its_own_kernels_from_a_shared_cache(handoff, tmp_path):
+    from torch._inductor import codecache
     from torch._inductor.runtime.autotune_cache import AutotuneCache
-    from torch.compiler._cache import CacheArtifactManager, CacheArtifactRecorder
+    from torch.compiler._cache import CacheArtifactRecorder
 
     graphs = codecache.FxGraphCache
 
     def start(rank, directory, compiles=False, caches_on=True):
         """Returns the first graph for a key, and the tuning result of a kernel."""
-        with monkeypatch.context() as patch, CacheArtifactManager.with_fresh_cache():
-            patch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path / directory))
-            for owner, name in (
-                (codecache.GuardedCache, "iterate_over_candidates"),
-                (codecache.CppCodeCache, "_load_library"),
-                (VecISA, "_probe_load"),
-                (CacheArtifactManager, "record_artifact"),
-                (LocalCacheBackend, "_get"),
-            ):
-                patch.setattr(owner, name, vars(owner)[name])  # to be put back
-            own = caches._RankCaches(handoff, rank, codecache)
-            own.wrap_torch()
+        with rank_on_host(handoff, rank, tmp_path / directory):
             found = [one for one, *_ in graphs.iterate_over_candidates(caches_on, None, "fkey")]
             tuning = AutotuneCache.create({}, str(tmp_path / directory / "ab/kernel.py"), "")
             if compiles:
@@ -116,7 +160,6 @@ def test_a_restarted_rank_takes_its_own_kernels_from_a_shared_cache(handoff, tmp
                 config = type("Config", (), {"kwargs": {}, "num_warps": rank, "num_stages": 1})
                 tuning.save(config, 0)
             tuned = tuning._read()
-            own._queue.close(60)
             return found[:1], tuned and tuned["num_warps"]
 
     for rank in (0, 1, 2):

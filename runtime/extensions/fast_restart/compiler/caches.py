@@ -26,6 +26,8 @@ from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.fast_restart.compiler.files import (
     AUTOTUNED,
+    LIBRARY,
+    LOAD_MARKER,
     CompiledFiles,
     digest_of,
     install_first_ranks,
@@ -99,9 +101,7 @@ class _RankCaches:
 
         _patches.wrap(self._codecache.GuardedCache, "iterate_over_candidates", self._candidates)
         _patches.wrap(self._codecache.CppCodeCache, "_load_library", self._load_library)
-        _patches.wrap(
-            VecISA, "_probe_load", self._load_library
-        )  # tests an instruction set of the CPU
+        _patches.wrap(VecISA, "check_build", self._check_instruction_set)
         _patches.wrap(CacheArtifactManager, "record_artifact", self._record)
         _patches.wrap(LocalCacheBackend, "_get", self._read_autotuned)
 
@@ -150,6 +150,25 @@ class _RankCaches:
         self._copy(self._relative(path), Path(path).read_bytes)
         return library
 
+    def _check_instruction_set(self, original: Any, instruction_set: Any, code: str) -> Any:
+        """Inductor builds and loads a test library for each instruction set, once per directory.
+
+        With a warm cache it does neither, so only its builder tells which library that is.
+        """
+        libraries: set[str] = set()
+
+        def target(get: Any, builder: Any) -> Any:
+            libraries.add(path := get(builder))
+            return path
+
+        with Patches(COMPILE_CACHES) as patches:
+            patches.wrap(self._codecache.CppBuilder, "get_target_file_path", target)
+            works = original(instruction_set, code)
+        for library in libraries if works else ():
+            for path in (library, library.removesuffix(LIBRARY) + LOAD_MARKER):
+                self._copy(self._relative(path), Path(path).read_bytes)
+        return works
+
     def _copy(self, path: str, read: Callable[[], bytes]) -> None:
         files = self._files if self._copies else None
         if files is None or os.getpid() != self._pid or path.startswith(os.pardir):
@@ -158,7 +177,7 @@ class _RankCaches:
 
         @guarded(COMPILE_CACHES)
         def copy() -> None:
-            with suppress(OSError):  # the cache directory was removed
+            with suppress(OSError):  # the cache directory was removed, or torch writes no marker
                 files.add(path, read())
             if number == self._queued:
                 files.publish()

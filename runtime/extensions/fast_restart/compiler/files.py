@@ -23,6 +23,7 @@ from ftrain.comms.files.atomic_file import write_atomically
 from ftrain.comms.files.handoff import Handoff
 
 LIBRARY = ".so"
+LOAD_MARKER = ".so.load_ok"  # says that the test library of an instruction set can be loaded
 AUTOTUNED = ".best_config"
 _FILES_MAX = 20_000  # per rank, in case a graph has a new cache key at each start
 
@@ -44,7 +45,8 @@ class CompiledFiles:
         self.digests = {
             path: digest
             for path, digest in stored.digests.items()
-            if not path.endswith(LIBRARY) or stored.cpu == _cpu()  # built with -march=native
+            # Libraries are built with -march=native.
+            if not path.endswith((LIBRARY, LOAD_MARKER)) or stored.cpu == _cpu()
         }
         self._changed = False
 
