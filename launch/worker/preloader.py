@@ -132,6 +132,7 @@ class Preloader:
                 skipped[failed[0]] = problem
             else:
                 batches[:0] = [[name] for name in failed]
+        _hash_triton(late)
         return skipped
 
     def enter_rank(self, variables: dict[str, str]) -> None:
@@ -284,6 +285,18 @@ class Preloader:
 def _keep_cuda_uninitialized() -> None:
     """In ``torch.cuda.is_available()``, which many imports call."""
     set_variable("PYTORCH_NVML_BASED_CUDA_CHECK", "1", overwrite=False)
+
+
+def _hash_triton(late: LateImports) -> None:
+    """Inductor's cache keys contain a hash of Triton's files, hundreds of MB, even on CPUs.
+
+    Triton keeps it, so ranks inherit it.  Hashing imports Triton's packages, which is safe only if
+    the ranks' imports of them were.
+    """
+    modules = [name for name in late.digests if name.partition(".")[0] == "triton"]
+    if all(name in sys.modules for name in ("torch._inductor.compile_fx", *modules)):
+        with suppress(Exception):  # Triton is not installed, or the ranks will report the error
+            sys.modules["torch._inductor.runtime.triton_compat"].triton_key()
 
 
 def _has_message(agent: LocalSocket) -> bool:

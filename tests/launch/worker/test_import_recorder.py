@@ -1,5 +1,6 @@
 """Which late imports are recorded, and which of them can be preloaded."""
 
+import importlib.util
 import json
 import threading
 
@@ -35,7 +36,9 @@ PRELOAD = """
     with open("record") as file:
         skipped = preloader.run_late(LateImports(*json.load(file), ()), server)
     loaded = [name for name in ("early", "library", "later") if name in sys.modules]
-    print(json.dumps([loaded, skipped]), flush=True)
+    triton = sys.modules.get("triton.runtime.cache")
+    hashes = triton.triton_key.cache_info().currsize if triton else 0
+    print(json.dumps([loaded, skipped, hashes]), flush=True)
     os._exit(0)
 """
 DIFFERS = "gives another library in the ranks"
@@ -87,11 +90,29 @@ def test_late_import_is_preloaded_unless_its_order_or_process_matters(tmp_path, 
     write(tmp_path, files)
     done = forked_script.python(tmp_path, "preload.py")
     assert done.returncode == 0, done.stderr
-    loaded, skipped = json.loads(done.stdout)
+    loaded, skipped, hashes = json.loads(done.stdout)
+    assert hashes == 0, "the script compiles nothing"
     assert ("library" in loaded) == (not problem)
     assert skipped.get("library", "").startswith(problem)
     assert "early" in loaded
     assert ("later" in loaded) == (case != "dtype")
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("triton"), reason="Triton is not installed")
+@pytest.mark.usefixtures("warm")
+@pytest.mark.slow
+def test_ranks_that_compile_inherit_the_hash_of_tritons_files(tmp_path):
+    script = """
+        import torch._dynamo
+        def compile():
+            from torch._inductor import codecache, compile_fx
+            codecache.CacheBase.get_system()
+        compile()
+    """
+    write(tmp_path, {"preload.py": PRELOAD, "train.py": script})
+    done = forked_script.python(tmp_path, "preload.py")
+    assert done.returncode == 0, done.stderr
+    assert json.loads(done.stdout) == [[], {}, 1]
 
 
 def test_recorder_lists_outermost_library_imports_of_its_thread(tmp_path, monkeypatch):
