@@ -175,8 +175,10 @@ def rank_environment(environment: Mapping[str, str] | None = None) -> RankEnviro
     local_rank = _number(variables, "LOCAL_RANK", 0, below=local_world_size, limit=local_size)
     context = _context(variables)
     watcher = watch_context() if environment is None else None
-    if context is not None and context.config.launch.virtual_local_rank:
-        local_rank = rank % local_world_size  # LOCAL_RANK is 0 in every rank
+    if context is not None and context.config.launch.sees_one_gpu:
+        # LOCAL_RANK is 0 in every rank, and with a shared GPU, LOCAL_WORLD_SIZE is 1.
+        local_world_size = context.config.launch.nproc_per_node
+        local_rank = rank % local_world_size
     return RankEnvironment(
         rank=rank,
         local_rank=local_rank,

@@ -77,11 +77,17 @@ class LaunchConfig:
     rejoin_timeout_s: float = 60.0  # ... and to be there again, once it was
     role: str = "default"  # the ranks' ROLE_NAME
     virtual_local_rank: bool = False  # each rank sees one GPU, and LOCAL_RANK=0
+    share_gpu: bool = False  # all ranks of a host use its first GPU, for tests and rehearsals
     numa_binding: str = ""  # torch's affinity mode for the ranks; "": none
     duplicate_stdout_filters: tuple[str, ...] = ()  # matching lines also go to filtered_stdout.log
     duplicate_stderr_filters: tuple[str, ...] = ()
     outage_timeout_s: float = 600.0  # the sum of the delays for an error that can pass; 0: none
     outage_restarts: int | None = None  # see own_outage_restarts
+
+    @property
+    def sees_one_gpu(self) -> bool:
+        """Whether each rank sees only its own GPU, and has LOCAL_RANK=0."""
+        return self.virtual_local_rank or self.share_gpu
 
     @property
     def may_start_over(self) -> bool:

@@ -36,6 +36,7 @@ join_timeout_s: 600.0  # how long another host waits for the coordinator to be t
 rejoin_timeout_s: 60.0  # ... and to be there again, once it was
 role: default  # the ranks' ROLE_NAME
 virtual_local_rank: false  # each rank sees one GPU, and LOCAL_RANK=0
+share_gpu: false  # all ranks of a host use its first GPU, for tests and rehearsals
 numa_binding: ""  # node, socket, exclusive or core-complex
 duplicate_stdout_filters: []  # matching lines also go to filtered_stdout.log
 duplicate_stderr_filters: []

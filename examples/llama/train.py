@@ -193,8 +193,9 @@ def join(device_type: str = "auto") -> Place:
     rank, world_size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
     gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
     index, needed = int(os.environ.get("LOCAL_RANK", 0)), int(os.environ.get("LOCAL_WORLD_SIZE", 1))
-    if device_type == "auto" and os.environ.get("MASTER_ADDR") in ("127.0.0.1", "localhost"):
-        index, needed = rank, world_size  # all nodes are on this host, as with --local-nodes
+    on_one_host = os.environ.get("MASTER_ADDR") in ("127.0.0.1", "localhost")
+    if device_type == "auto" and on_one_host and "NCCL_HOSTID" not in os.environ:
+        index, needed = rank, world_size  # as with --local-nodes, unless the ranks share a GPU
     device = torch.device("cpu")
     if device_type == "cuda" or (device_type == "auto" and gpus >= needed):
         device = torch.device("cuda", index)

@@ -21,6 +21,7 @@ from ftrain.launch.agent.helper_process import HelperProcess
 from ftrain.launch.agent.rank_environment import server_environment
 from ftrain.launch.agent.reaper import Reaper
 from ftrain.launch.agent.timeouts import ForkServerTimeout
+from ftrain.launch.common.cluster.devices import shared_gpu_environment
 from ftrain.launch.worker.late_imports import read_late_imports
 from ftrain.launch.worker.messages import (
     Forked,
@@ -128,10 +129,11 @@ class ForkServerClient:
         self._timer: asyncio.TimerHandle | None = None
         # NCCL's watchdog would end a rank whose peer has died.
         defaults = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"} if job.config.recovery.in_place else {}
+        defaults |= gloo_environment(job.config.launch.host)
         self._process = HelperProcess(
             "ftrain.launch.worker.fork_server",
             server_environment(
-                defaults | gloo_environment(job.config.launch.host) | inherited_environment(),
+                defaults | inherited_environment() | shared_gpu_environment(job.config.launch),
                 threads,
                 override=job.config.launch.threads_per_rank > 0,
             ),

@@ -79,7 +79,7 @@ class HardwareMonitor:
     """Reads around each start and failure of the ranks, when they stall, and periodically.
 
     Args:
-        ranks: how many the node runs.
+        ranks: how many the node runs, or 1 if they share a GPU.
         observed: for the GPUs that were sampled during training, whether ranks used them.
         report: gets the findings after each reading.
     """

@@ -351,7 +351,8 @@ class Agent:
                 self._driver.pump()
 
         gpus, ports = open_sources(warn) if self._job.config.detection.enabled else (None, None)
-        return HardwareMonitor(gpus, ports, self._job.local_world, self._ranks.gpus_used, report)
+        used = 1 if self._job.config.launch.share_gpu else self._job.local_world
+        return HardwareMonitor(gpus, ports, used, self._ranks.gpus_used, report)
 
     def _follow_hardware(self) -> None:
         """Update the hardware monitor in a later callback: the driver may be in mid-pump."""

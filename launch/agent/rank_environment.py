@@ -19,7 +19,11 @@ from ftrain.comms.host.process import usable_cores
 from ftrain.comms.job import JobSpec
 from ftrain.comms.protocol.messages import Formation, NodePlace
 from ftrain.configs.schema import FaultsConfig
-from ftrain.launch.common.cluster.devices import virtual_device
+from ftrain.launch.common.cluster.devices import (
+    nccl_host_id,
+    shared_gpu_environment,
+    virtual_device,
+)
 from ftrain.launch.common.run_files.rank_logs import rank_log_directory
 from ftrain.launch.worker.messages import TELEMETRY_FD
 from ftrain.recovery.injection.faults import CATALOGUE, NUMERICAL_FAULTS, Target
@@ -36,6 +40,7 @@ class RankPlacement:
     local_rank: int
     directory: Path  # its logs and its error file
     device: str | None = None  # the only GPU that it sees, with launch.virtual_local_rank
+    host_id: str | None = None  # the host that NCCL sees it on, with launch.share_gpu
 
     @property
     def error_file(self) -> str:
@@ -62,6 +67,7 @@ def rank_placements(
             local,
             rank_log_directory(job, formation.epoch, rank),
             virtual_device(job.config.launch, local),
+            nccl_host_id(job.config.launch, place.node, local),
         )
         for local, rank in enumerate(ranks)
     )
@@ -136,6 +142,7 @@ def shared_environment(
     }
     return {
         **(deepspeed if variable("CROSS_SIZE") else {}),  # its launcher has built the environment
+        **shared_gpu_environment(job.config.launch),
         "MASTER_ADDR": formation.store_host,
         "MASTER_PORT": str(formation.store_port),
         "WORLD_SIZE": str(world_size),
@@ -175,4 +182,6 @@ def own_environment(placement: RankPlacement) -> dict[str, str]:
     }
     if placement.device is not None:
         variables |= {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": placement.device}
+    if placement.host_id is not None:  # to the script too, the rank is alone on a host with one GPU
+        variables |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1", "NCCL_HOSTID": placement.host_id}
     return variables

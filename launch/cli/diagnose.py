@@ -14,7 +14,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.comms.files import strict_path
 from ftrain.comms.job import read_job
 from ftrain.configs.parser.resolve import resolve
-from ftrain.configs.schema import DetectionConfig
+from ftrain.configs.schema import DetectionConfig, LaunchConfig
 from ftrain.launch.cli.newest_run import require_run_dir
 from ftrain.launch.common.run_files.events import VerdictEvent, event_fields
 from ftrain.launch.common.run_files.run_directory import group_directories, read_run_record
@@ -49,7 +49,7 @@ def diagnose_command(tokens: Sequence[str]) -> int:
     for job in jobs:
         read_run_record(job)
         settings = read_job(job / "job.json").config
-        replayed = replay(job, replace(settings.detection, **changed), settings.launch.watch)
+        replayed = replay(job, replace(settings.detection, **changed), settings.launch)
         verdicts += [("" if job == root else job.name, one) for one in replayed]
     if found.json:
         omitted = ("wall_s", "stacks")
@@ -69,11 +69,9 @@ def diagnose_command(tokens: Sequence[str]) -> int:
     return 0
 
 
-def replay(
-    run_dir: Path, config: DetectionConfig, watching: bool = False
-) -> Iterator[VerdictEvent]:
+def replay(run_dir: Path, config: DetectionConfig, launch: LaunchConfig) -> Iterator[VerdictEvent]:
     """The verdicts on one job, each with the time of the message that led to it."""
-    rules = DiagnosisRules(config, watching=watching)
+    rules = DiagnosisRules(config, watching=launch.watch, shared_gpu=launch.share_gpu)
     for now_s, message in read_telemetry(run_dir):
         for output in rules.receive(now_s, message):
             if isinstance(output, Diagnosis):

@@ -17,11 +17,14 @@ from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_SAVED
 from ftrain.runtime.base.unchecked import unchecked_note
 
 _WITH_STDERR = ("2", "3")  # values of --tee and --redirects
-# NCCL's error for two ranks on one GPU, and torch's errors for tensors on two GPUs.
-# A semicolon separates the errors of two ranks, which may each name their own GPU.
-_WRONG_GPU = re.compile(r"Duplicate GPU detected|cuda:\d+[^;]*cuda:\d+")
+# NCCL's older and newer errors for two ranks on one GPU.
+_SAME_GPU = re.compile(r"Duplicate GPU detected|Multiple Ranks are using the same GPU")
+# torch's errors for tensors on two GPUs.  A semicolon separates the errors of two ranks, which may
+# each name their own GPU.
+_TWO_GPUS = re.compile(r"cuda:\d+[^;]*cuda:\d+")
+_SAME_GPU_ADVICE = "; give each rank a GPU of its own or, for a test, add --share-gpu"
 _LOCAL_NODES_ADVICE = (
-    "; with --local-nodes all nodes see the same GPUs, so let the script call "
+    "; with --local-nodes all nodes see the same GPUs, so add --share-gpu, or let the script call "
     "torch.cuda.set_device(RANK % torch.cuda.device_count()), "
     "and use that GPU instead of LOCAL_RANK"
 )
@@ -115,8 +118,7 @@ def _advice(
     if not end.exit_code and launch.account.only_restored:
         return f", but no step was trained{_repeat(job, launch)}"
     if end.exit_code != EXIT_SAVED:
-        shares_gpus = job.config.launch.local_nodes > 1 and _WRONG_GPU.search(end.reason)
-        return _LOCAL_NODES_ADVICE if shares_gpus else ""
+        return _gpu_advice(job, end.reason)
     if saved:
         told = "the next launch" in end.reason or launch.restart_obstacles
         by_hand = any(f"({cause})" in end.reason for cause in (CTRL_C, USER_STOP))
@@ -128,3 +130,12 @@ def _advice(
     if broken and "the next launch" not in end.reason:
         return "; ftrain has no checkpoint of this run: run the same command on other hosts"
     return ""
+
+
+def _gpu_advice(job: JobSpec, reason: str) -> str:
+    settings, same_gpu = job.config.launch, _SAME_GPU.search(reason)
+    if settings.share_gpu:  # NCCL refuses them only if the script has replaced NCCL_HOSTID
+        return "; --share-gpu needs each rank to keep its NCCL_HOSTID" if same_gpu else ""
+    if settings.local_nodes > 1 and (same_gpu or _TWO_GPUS.search(reason)):
+        return _LOCAL_NODES_ADVICE
+    return _SAME_GPU_ADVICE if same_gpu else ""

@@ -45,8 +45,8 @@ from ftrain.launch.selftest.scenarios import (
     launch_config,
     node_count,
     plan_scenarios,
-    ranks_per_node,
     unequal_hosts,
+    with_ranks,
     world_size,
 )
 from ftrain.launch.supervisor.options import LaunchRequest
@@ -138,8 +138,7 @@ class Selftest:
         if unequal := unequal_hosts(found, self._ranks_given):
             self._update(errors=(unequal,))
             return
-        ranks = ranks_per_node(self._config, self._ranks_given, found)
-        config = replace(self._config, launch=replace(self._config.launch, nproc_per_node=ranks))
+        config = with_ranks(self._config, self._ranks_given, found)
         self._update(layout=_layout(config, found[0].backend))
         self._train(config, plan_scenarios(config, found[0].backend))
 
@@ -163,7 +162,9 @@ class Selftest:
         file = folder / "host.json"
         file.write_bytes(msgspec.json.encode(self._report.hosts[0]))
         command = [*python_command(), "-m", _PROBE, str(file)]
-        if self._ranks_given:
+        if settings.share_gpu:
+            command += ["--gpus", "1"]
+        elif self._ranks_given:
             command += ["--gpus", str(settings.nproc_per_node * max(1, settings.local_nodes))]
         if self._config.checkpoint.enabled:
             command += ["--disk", str(self._directories.checkpoints)]
@@ -287,4 +288,5 @@ def _layout(config: FtrainConfig, backend: str) -> str:
     ranks = counted(world_size(config), "GPU rank" if backend == "nccl" else "CPU rank")
     nodes = counted(node_count(config), "local node" if config.launch.local_nodes else "node")
     spares = f" and {counted(config.launch.spares, 'spare')}" if config.launch.spares else ""
-    return f"{ranks} on {nodes}{spares}, {backend}"
+    shared = ", sharing a GPU" if config.launch.share_gpu else ""
+    return f"{ranks} on {nodes}{spares}{shared}, {backend}"

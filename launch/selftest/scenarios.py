@@ -14,7 +14,7 @@ from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.selftest.results import Host
 
 STEPS = 10  # of each scenario
-_CPU_RANKS = 2
+_FEWEST_RANKS = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,21 +80,25 @@ def plan_scenarios(config: FtrainConfig, backend: str) -> list[Scenario]:
     return scenarios + [Scenario(name, skipped=why) for name, why in untested.items() if why]
 
 
-def ranks_per_node(config: FtrainConfig, given: bool, hosts: Sequence[Host]) -> int:
-    """The number that was ``given``, else one rank for each GPU, else two CPU ranks.
+def with_ranks(config: FtrainConfig, given: bool, hosts: Sequence[Host]) -> FtrainConfig:
+    """Sets the ranks of a node: the number that was ``given``, else one for each GPU.
 
+    Without GPUs, or on a single host with one GPU, two ranks test the collectives.  A number that
+    was given never makes one node share a GPU, because the host may have lost its others.
     Raises :class:`UsageError` if there are too few GPUs.
     """
-    gpus, nodes = min(len(host.gpus) for host in hosts), max(1, config.launch.local_nodes)
-    if not gpus:
-        return config.launch.nproc_per_node if given else max(1, _CPU_RANKS // nodes)
-    ranks = config.launch.nproc_per_node if given else max(1, gpus // nodes)
-    if ranks * nodes > gpus:
+    launch = config.launch
+    gpus, nodes = min(len(host.gpus) for host in hosts), max(1, launch.local_nodes)
+    shares = launch.share_gpu or (gpus == len(hosts) == 1 and (nodes > 1 or not given))
+    on_a_host = _FEWEST_RANKS if shares or not gpus else gpus
+    ranks = launch.nproc_per_node if given else max(1, on_a_host // nodes)
+    if gpus and not shares and ranks * nodes > gpus:
         raise UsageError(
             f"{ranks * nodes} ranks on a host need as many GPUs, and torch sees {gpus}: lower"
-            " --nproc-per-node or --local-nodes, or test on the CPU with CUDA_VISIBLE_DEVICES="
+            " --nproc-per-node or --local-nodes, or add --share-gpu"
         )
-    return ranks
+    launch = replace(launch, nproc_per_node=ranks, share_gpu=shares and gpus > 0)
+    return replace(config, launch=launch)
 
 
 def unequal_hosts(hosts: Sequence[Host], given: bool) -> str:

@@ -13,6 +13,7 @@ Starting:
 - ``torchrun_options.py``: translates torchrun's options and variables to configuration keys.
 - ``own_directory.py``: chooses the run directory, and another one if the default is in use.
 - ``cores.py``: warns of a launch that has fewer cores than ranks.
+- ``shared_gpu.py``: decides whether the ranks share a GPU, and says so.
 - ``scratch.py``: prepares test launches that leave the user's real run alone.
 
 Supervising:

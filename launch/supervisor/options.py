@@ -78,6 +78,7 @@ _OURS_SURELY = (
     "--replica-groups",
     "--nproc-per-node",
     "--nnodes",
+    "--share-gpu",
     "--local-nodes",
     "--spares",
     "--resume-args",
@@ -239,6 +240,12 @@ class _LaunchParser:
         )
         option("--spares", metavar="N", help="extra idle nodes that replace lost ones (default: 0)")
         option("--local-nodes", metavar="N", help="run N or MIN:MAX nodes on this machine")
+        option(
+            "--share-gpu",
+            action="store_true",
+            help="all ranks of a host use its first GPU, for tests; --local-nodes implies it on a"
+            " host with one GPU",
+        )
         option("--node-rank", metavar="K", help="this host's node rank (default: assigned)")
         option("--run-id", metavar="ID", help="name of the run; must stay the same to resume")
         option("--rdzv-id", metavar="ID", help="name of this launch, the same on every host")
@@ -439,6 +446,8 @@ def _own_options(found: argparse.Namespace) -> dict[str, Given]:
         given = {f"launch.{name}": one for name, one in nodes.items()}
     if found.attach:
         given["launch.attach"] = Given("--attach", "true")
+    if found.share_gpu:
+        given["launch.share_gpu"] = Given("--share-gpu", "true")
     chosen = [name for name in ("new", "continue") if getattr(found, name)]
     if len(chosen) > 1:
         raise UsageError("--new starts a run and --continue continues one: leave one of them out")

@@ -102,6 +102,7 @@ from ftrain.launch.supervisor.remote_records import download_records, upload_las
 from ftrain.launch.supervisor.rendezvous import HostPlace, Rendezvous, scheduler_index
 from ftrain.launch.supervisor.scheduler_job import RecordedEnd, RunEndedError, SchedulerJob
 from ftrain.launch.supervisor.secret_file import SECRET_FILE, shared_secret
+from ftrain.launch.supervisor.shared_gpu import sharing_notes, with_shared_gpu
 from ftrain.launch.supervisor.subreaper import in_own_process
 from ftrain.launch.supervisor.transfer_help import DownloadWatch, assist_last_upload
 from ftrain.launch.supervisor.user_commands import rendezvous_check
@@ -180,7 +181,7 @@ def _finish_command(command: Command, config: FtrainConfig) -> None:
 
 def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     request, script = _find_script(with_command(request, config), config)
-    config = dataclasses.replace(config, faults=_faults(config))
+    config = with_shared_gpu(dataclasses.replace(config, faults=_faults(config)))
     if is_untested_python():
         config = for_untested_python(config)
     settings = config.launch
@@ -200,7 +201,7 @@ def _launch_script(request: LaunchRequest, config: FtrainConfig) -> int:
     require_tls(config.fleet)
     _check_room(settings, max(1, config.fleet.groups))
     if not config.fleet.directory:  # else the fleet's launch has warned
-        notes = [*core_notes(settings, max(1, config.fleet.groups))]
+        notes = [*core_notes(settings, max(1, config.fleet.groups)), *sharing_notes(settings)]
         notes += network_warnings(config.fleet, secret_from_environment())
         notes += filter(None, [python_warning()])
         if config.spot.preemptible and not config.checkpoint.remote:

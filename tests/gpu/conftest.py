@@ -1,10 +1,15 @@
-"""The GPU tier: every test in this folder is marked ``gpu``, and is skipped without CUDA."""
+"""The GPU tier: every test in this folder is marked ``gpu``, and is skipped without CUDA.
+
+If the machine has fewer GPUs than a test's marker ``gpus`` says, its ranks share one.
+"""
 
 import functools
 import itertools
 import os
+from importlib.util import find_spec
 
 import pytest
+from launching import SHARE_GPU
 
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
 # These files take about a minute or more. They start first, so that no worker is left with one.
@@ -81,8 +86,14 @@ def pytest_runtest_setup(item):
         os.environ["OMP_NUM_THREADS"] = "1"
     if item.get_closest_marker("emulated_only") and not EMULATED:
         pytest.skip("needs a control that only the emulator has")
+    for marker in item.iter_markers("needs"):
+        if (missing := [n for n in marker.args if not find_spec(n)]) and not os.environ.get("CI"):
+            pytest.skip(f"needs {', '.join(missing)}")
+    os.environ.pop(SHARE_GPU, None)
     if needed := item.get_closest_marker("gpus"):
         import torch
 
         if torch.cuda.device_count() < needed.args[0]:
-            pytest.skip(f"needs {needed.args[0]} GPUs")
+            if not needed.kwargs.get("shared", True):
+                pytest.skip(f"needs {needed.args[0]} GPUs")
+            os.environ[SHARE_GPU] = "1"

@@ -40,7 +40,6 @@ def cudart():
 # NCCL
 
 
-@pytest.mark.gpus(2)
 @pytest.mark.parametrize("backend", gpu_controls.NCCL_BACKENDS)
 def test_collectives_and_sends_give_the_results_computed_on_the_cpu(backend, tmp_path):
     temporary = tmp_path / "tmp"
@@ -294,7 +293,7 @@ def usage(index):
 
 
 @pytest.mark.emulated_only
-@pytest.mark.gpus(2)
+@pytest.mark.gpus(2, shared=False)
 def test_nvml_reports_what_processes_allocate():
     with nvml_device(1) as (nvml, device):
         text = ctypes.create_string_buffer(96)

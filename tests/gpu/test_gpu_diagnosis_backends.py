@@ -7,7 +7,7 @@ from pathlib import Path
 
 import gpu_controls
 import pytest
-import torch
+from launching import SHARE_GPU
 from locations import GPU_SCRIPTS
 
 from ftrain.checkpoint import device
@@ -23,8 +23,6 @@ def test_torch_has_every_private_interface_that_ftrain_uses():
 @pytest.mark.gpus(2)
 @pytest.mark.parametrize("backend", gpu_controls.NCCL_BACKENDS)
 def test_collectives_are_recorded_without_the_flight_recorder(tmp_path, backend):
-    if backend == "nccl2" and not hasattr(torch.distributed, "ProcessGroupNCCL2"):
-        pytest.skip("needs torch 2.14")
     run_two_ranks(tmp_path, JOB, backend, os.environ | {"TORCH_FR_BUFFER_SIZE": "0"})
 
 
@@ -39,9 +37,10 @@ def test_the_flight_recorder_explains_steps_that_are_not_timed(tmp_path, entries
 
 def run_two_ranks(folder, job, backend, environment):
     command = [sys.executable, job, backend, str(folder / "store")]
+    hosts = [{"NCCL_HOSTID": rank} if SHARE_GPU in environment else {} for rank in "01"]
     with (
-        subprocess.Popen([*command, "0"], env=environment) as first,
-        subprocess.Popen([*command, "1"], env=environment) as second,
+        subprocess.Popen([*command, "0"], env=environment | hosts[0]) as first,
+        subprocess.Popen([*command, "1"], env=environment | hosts[1]) as second,
     ):
         try:
             assert first.wait(280) == 0

@@ -9,7 +9,7 @@ from gpu_health import set_health
 from ftrain.launch.common.cluster.hardware import GpuReader
 from ftrain.recovery.protocol.hardware import GpuState
 
-pytestmark = [pytest.mark.emulated_only, pytest.mark.gpus(2)]
+pytestmark = [pytest.mark.emulated_only, pytest.mark.gpus(2, shared=False)]
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ def test_a_write_to_the_wrong_place_fails_the_restore(monkeypatch):
         Restoration(images(torch.float32, None, 1)).fill(live)
 
 
-@pytest.mark.gpus(2)
+@pytest.mark.gpus(2, shared=False)
 def test_a_rank_that_moves_to_another_gpu_keeps_its_random_numbers():
     try:
         use_devices_of([("w", torch.zeros(1, device="cuda:1"))])

@@ -59,6 +59,39 @@ def test_ranks_know_the_numerical_faults_that_they_wait_for(tmp_path: Path) -> N
     assert rank_environment(shared).config.faults.schedule == awaited
 
 
+def test_ranks_that_share_a_gpu_each_seem_alone_on_a_host(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5, 6")
+    monkeypatch.setenv("NCCL_MAX_CTAS", "8")
+    monkeypatch.setenv("NCCL_HOSTID", "pod")
+    monkeypatch.delenv("NCCL_SOCKET_IFNAME", raising=False)
+
+    def environments(formation, **settings):
+        job = make_job(tmp_path)
+        launch = replace(job.config.launch, share_gpu=True, nproc_per_node=2, **settings)
+        job = replace(job, config=replace(job.config, launch=launch))
+        return [
+            shared_environment(job, formation, place, smp_socket="", threads=1)
+            | own_environment(seat)
+            for place in formation.places
+            for seat in rank_placements(job, formation, place)
+        ]
+
+    ranks = environments(FORMATION, local_nodes=2)
+    names = "CUDA_VISIBLE_DEVICES", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NCCL_MAX_CTAS"
+    for rank, values in enumerate(ranks):
+        assert [values[name] for name in (*names, "NCCL_SOCKET_IFNAME")] == [*"5018", "lo"]
+        read = rank_environment(values)
+        assert (read.rank, read.local_rank, read.local_world_size) == (rank, rank % 2, 2)
+    hosts = [values["NCCL_HOSTID"] for values in ranks]
+    assert len(set(hosts)) == 4
+    assert all(host.startswith("pod") for host in hosts)
+    # A process that becomes another rank has the ID that NCCL has already read.
+    first, second = FORMATION.places
+    moved = replace(FORMATION, places=(replace(second, first_rank=0), replace(first, first_rank=2)))
+    assert [one["NCCL_HOSTID"] for one in environments(moved)] == hosts[2:] + hosts[:2]
+    assert "NCCL_SOCKET_IFNAME" not in environments(FORMATION, nnodes=2)[0]
+
+
 def test_environment_is_torchruns(tmp_path: Path) -> None:
     job = make_job(tmp_path)
     place = place_of(FORMATION, 1)

@@ -209,6 +209,15 @@ def test_a_straggler_is_named_with_its_section_its_start_and_its_cost(seed):
     assert sum(lost.lost_s for lost in job.losses) == pytest.approx(100 * added_s, rel=0.1)
 
 
+@pytest.mark.parametrize("shared_gpu", [False, True])
+def test_a_rank_that_takes_turns_on_a_gpu_is_no_straggler(shared_gpu):
+    job = Job(ranks=2, seed=0)
+    job.rules = DiagnosisRules(DetectionConfig(), shared_gpu=shared_gpu)
+    job.train(30)
+    job.train(100, compute={1: 0.4})
+    assert bool(job.verdicts) == bool(job.losses) == (not shared_gpu)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_uneven_work_is_no_fault(seed):

@@ -94,6 +94,8 @@ def variables_for(tool, environment, folder):
         "MODELSCOPE_CACHE": str(folder / "cache"),
         "CUDA_VISIBLE_DEVICES": devices and os.environ.get("CUDA_VISIBLE_DEVICES", devices),
         "EMULATED_GPU_VENV": os.environ.get("EMULATED_GPU_VENV", str(environment)),
+        # Local nodes all take GPU 0, and --share-gpu would rule out the verdict of slowness.
+        "NCCL_MULTI_RANK_GPU_ENABLE": "1",
         **tool.variables,
     }
 

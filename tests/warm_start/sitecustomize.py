@@ -1,7 +1,7 @@
 """Replaces a new interpreter with one that has done its imports already. See README.md.
 
-It runs in each Python process that a test starts, so it also counts launches and installs
-metadata_guard.py.
+It runs in each Python process that a test starts, so it also counts launches, and applies
+metadata_guard.py and one_gpu.py.
 """
 
 import os
@@ -75,6 +75,10 @@ def _start():
     while command[:1] in (["-P"], ["-u"]):
         options.append(command.pop(0))
     _count_launch(command)
+    if "TEST_SHARE_GPU" in os.environ:
+        import one_gpu
+
+        one_gpu.place_torchrun_rank()
     # With another path, a test may have replaced a module.
     same_path = os.environ.get("WARM_START_PATH") == os.environ.get("PYTHONPATH")
     if same_path and (layers := _layers(command)):

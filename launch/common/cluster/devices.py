@@ -1,4 +1,4 @@
-"""torchrun's ``--virtual-local-rank`` and ``--numa-binding``: a rank's GPU and the CPUs near it."""
+"""A rank's GPU, under ``--virtual-local-rank`` and ``--share-gpu``, and the CPUs near it."""
 
 from __future__ import annotations
 
@@ -16,13 +16,22 @@ from ftrain.comms.errors import UsageError
 from ftrain.configs.schema import LaunchConfig
 from ftrain.runtime.base.patching.catalog import NUMA_BINDING, check
 
+# NCCL takes ranks that share a GPU for hosts of their own.  They must not look for NVLink or RDMA
+# between them, and their kernels need few blocks, because a socket is the limit.
+_SHARED_GPU_NCCL = {
+    "NCCL_NET": "Socket",
+    "NCCL_MNNVL_ENABLE": "0",
+    "NCCL_NVLS_ENABLE": "0",
+    "NCCL_MAX_CTAS": "2",
+}
+
 
 def virtual_device(settings: LaunchConfig, local_rank: int) -> str | None:
     """A rank's ``CUDA_VISIBLE_DEVICES``; None without ``launch.virtual_local_rank``.
 
     Raises :class:`UsageError` if the launcher sees too few GPUs.
     """
-    if not settings.virtual_local_rank:
+    if not settings.virtual_local_rank or settings.share_gpu:
         return None
     visible = inherited_environment().get("CUDA_VISIBLE_DEVICES")
     if visible is None:
@@ -36,13 +45,41 @@ def virtual_device(settings: LaunchConfig, local_rank: int) -> str | None:
     return devices[local_rank].strip()
 
 
+def shared_device() -> str:
+    """The GPU that ranks would share: the first visible one, or "" if the user has hidden all."""
+    first = inherited_environment().get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0].strip()
+    return "" if first.startswith("-") else first
+
+
+def shared_gpu_environment(settings: LaunchConfig) -> dict[str, str]:
+    """What all ranks of a host have under ``launch.share_gpu``.  The user's NCCL variables stay."""
+    if not settings.share_gpu:
+        return {}
+    on_one_host = settings.local_nodes or settings.nnodes == 1
+    defaults = _SHARED_GPU_NCCL | ({"NCCL_SOCKET_IFNAME": "lo"} if on_one_host else {})
+    own = inherited_environment()
+    variables = {name: own.get(name, value) for name, value in defaults.items()}
+    return variables | {"CUDA_VISIBLE_DEVICES": shared_device()}
+
+
+def nccl_host_id(settings: LaunchConfig, node: int, local_rank: int) -> str | None:
+    """A rank's ``NCCL_HOSTID``; None without ``launch.share_gpu``.
+
+    NCCL refuses two ranks only if their GPU and this ID are equal.  It reads the ID once, and a
+    spare's or a survivor's process may become another rank.  Its node and local rank stay.
+    """
+    if not settings.share_gpu:
+        return None
+    return f"{inherited_environment().get('NCCL_HOSTID', 'ftrain')}-{node}-{local_rank}"
+
+
 def bind_to_numa_node() -> None:
     """Apply ``launch.numa_binding`` to this rank. Raises :class:`UsageError` if that fails."""
     context = launch_context() or watch_context()
     if context is None or not context.config.launch.numa_binding:
         return
     settings = context.config.launch
-    gpu = 0 if settings.virtual_local_rank else rank_environment().local_rank
+    gpu = 0 if settings.sees_one_gpu else rank_environment().local_rank
     check([NUMA_BINDING])
     try:
         from torch.numa import binding

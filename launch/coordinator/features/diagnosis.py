@@ -101,7 +101,9 @@ class JobDiagnosis(JobFeature):
         self._manager_of = manager_of
         self._watching = job.config.launch.watch
         self._would_repair = job.config.numerics.enabled
-        self._rules = DiagnosisRules(self._config, watching=self._watching)
+        self._rules = DiagnosisRules(
+            self._config, watching=self._watching, shared_gpu=job.config.launch.share_gpu
+        )
         self._record = TelemetryLog(Path(job.run_dir), job.config)
         self._stacks: dict[tuple[int, int], asyncio.Future[str]] = {}
         # The generation and the node of each refused swap that the user was told of.

@@ -121,10 +121,14 @@ class DiagnosisRules:
     Args:
         watching: the job is only watched (``preset=watch``).  No restart follows a verdict then,
             so the rules go on judging the same ranks.
+        shared_gpu: the ranks take turns on a GPU, so their times say nothing about slowness.
     """
 
-    def __init__(self, config: DetectionConfig, *, watching: bool = False) -> None:
+    def __init__(
+        self, config: DetectionConfig, *, watching: bool = False, shared_gpu: bool = False
+    ) -> None:
         self._config = config
+        self._shared_gpu = shared_gpu
         self._watching = watching
         self._generation: _Generation | None = None
 
@@ -165,6 +169,7 @@ class DiagnosisRules:
         if message.epoch > self.epoch and isinstance(message, TelemetryReport):
             outputs += self.close()
             self._generation = _Generation(self._config, message, self._generation)
+            self._generation.judges_slowness = not self._shared_gpu
             if self._watching:
                 self._generation.left_out = LeftOutRestarts(self._config, message.epoch)
 
@@ -227,6 +232,7 @@ class _Generation:
         self._set_up_probed_s = -math.inf  # when that hang last asked for a probe
 
         # Slowness and corruption.
+        self.judges_slowness = True
         self.without_session = False  # the timed steps are those of a script without a Session
         self._step_offset = 0  # such a script's own step, minus the reported one
         self._forget_steps()
@@ -456,6 +462,8 @@ class _Generation:
         self._last_step = row.step
         self._unresolved_hang = None
         self._open_steps = {s: later for s, later in self._open_steps.items() if s > row.step}
+        if not self.judges_slowness:
+            return
 
         all_times = [rows[rank] for rank in sorted(rows)]
         if self._step_offset:

@@ -4,6 +4,7 @@ The ranks are forked from this process. Each appends the checks that it has pass
 """
 
 import multiprocessing
+import os
 import sys
 import time
 from pathlib import Path
@@ -13,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import ReduceOp
 
-WORLD = min(3, torch.cuda.device_count())
+WORLD = 3
 
 
 def data(rank, count=4 * WORLD, dtype=torch.float32):
@@ -139,13 +140,15 @@ CHECKS = (
 
 
 def run_rank(rank, backend, folder):
-    torch.cuda.set_device(rank)
+    if torch.cuda.device_count() < WORLD:
+        os.environ["NCCL_HOSTID"] = f"rank{rank}"
+    torch.cuda.set_device(device := torch.device("cuda", rank % torch.cuda.device_count()))
     dist.init_process_group(
         backend,
         f"file://{folder}/store",
         rank=rank,
         world_size=WORLD,
-        device_id=torch.device("cuda", rank),
+        device_id=device,
     )
     for check in CHECKS:
         check(rank)

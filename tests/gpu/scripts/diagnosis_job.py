@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 options = json.loads(Path("diagnosis.json").read_text())
 os.environ.update(options.get("variables", {}))
 rank = int(os.environ["RANK"])
-device = torch.device("cuda", rank)  # also where each rank has a local node of its own
+device = torch.device("cuda", rank % torch.cuda.device_count())  # also with local nodes
 torch.cuda.set_device(device)
 dist.init_process_group(options.get("backend", "nccl"), device_id=device)
 torch.manual_seed(3)

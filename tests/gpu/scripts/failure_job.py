@@ -16,7 +16,7 @@ from gpu_health import set_health
 STEPS = 20
 options = json.loads(Path("failures.json").read_text())
 rank, attempt = int(os.environ["RANK"]), int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
-device = torch.device("cuda", rank)  # also where each rank has a local node of its own
+device = torch.device("cuda", rank % torch.cuda.device_count())  # also with local nodes
 torch.cuda.set_device(device)
 dist.init_process_group("nccl", device_id=device)
 if share := options.get("ballast"):  # no tensor, which the check for unsaved values would read
@@ -72,10 +72,10 @@ for step in steps:
     elif now in ("kill", "reset", "lost"):
         time.sleep(1)  # the agent samples the GPUs after the first step
         if now == "lost":
-            set_health(rank, lost=True)
+            set_health(device.index, lost=True)
             fail_now()
         if now == "reset":
-            set_health(rank, xids=[95], ecc_errors=1, recovery_action=1)
+            set_health(device.index, xids=[95], ecc_errors=1, recovery_action=1)
         os.kill(os.getpid(), signal.SIGKILL)
     loss.backward()
     optimizer.step()

@@ -13,8 +13,9 @@ from contextlib import contextmanager
 import torch
 
 EMULATED = "EMULATED_GPU_BUILD" in os.environ
-# Since torch 2.16 both names mean the same backend.
-NCCL_BACKENDS = ["nccl"] if torch.__version__ >= "2.16" else ["nccl", "nccl2"]
+# torch 2.14 has added a second backend. Since 2.16 both names mean that one.
+NEWEST_NCCL = "nccl2" if torch.__version__ >= "2.14" else "nccl"
+NCCL_BACKENDS = ["nccl"] if torch.__version__ >= "2.16" else sorted({"nccl", NEWEST_NCCL})
 CYCLES_PER_S = 2e9  # about the clock of a data center GPU
 POOL_STREAMS = 32  # torch hands out this many streams of each priority in turn
 

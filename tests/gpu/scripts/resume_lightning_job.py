@@ -3,7 +3,7 @@
 import lightning
 import torch
 import torchmetrics
-from resume_probe import STEPS, WITH_FTRAIN, WORLD_SIZE, Probe, state_of
+from resume_probe import LAYOUT, STEPS, WITH_FTRAIN, Probe, state_of
 from torch import nn
 from torch.utils.data import DataLoader
 
@@ -45,7 +45,7 @@ lightning.seed_everything(0)
 model = Model()
 trainer = lightning.Trainer(
     accelerator="cuda",
-    devices=WORLD_SIZE,
+    **LAYOUT,
     strategy="ddp",
     precision="16-mixed",
     max_steps=STEPS,

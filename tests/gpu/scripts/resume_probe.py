@@ -19,7 +19,10 @@ OPTIONS = json.loads(Path("options.json").read_text())
 WITH_FTRAIN = OPTIONS["ftrain"]
 STEPS = OPTIONS["steps"]
 RANK, WORLD_SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-GPU = torch.device("cuda", RANK)  # also with several nodes, which are all on this host
+GPU = torch.device("cuda", RANK % torch.cuda.device_count())  # also with local nodes
+# For Lightning: ranks that share a GPU each seem to be alone on a host.
+_ON_HOST = int(os.environ["LOCAL_WORLD_SIZE"])
+LAYOUT = {"devices": _ON_HOST, "num_nodes": WORLD_SIZE // _ON_HOST}
 
 os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
 torch.use_deterministic_algorithms(True)

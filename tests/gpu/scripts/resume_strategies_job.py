@@ -5,7 +5,7 @@ A case's name lists its settings.
 
 import lightning
 import torch
-from resume_probe import OPTIONS, STEPS, WITH_FTRAIN, WORLD_SIZE, Probe, shards_of
+from resume_probe import LAYOUT, OPTIONS, STEPS, WITH_FTRAIN, WORLD_SIZE, Probe, shards_of
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.utils.data import DataLoader
@@ -78,7 +78,7 @@ def settings(strategies):
             state_dict_type="sharded" if "folders" in words else "full",
         )
     precision = chosen(PRECISIONS, "32-true")
-    return {"devices": WORLD_SIZE, "strategy": strategy, "precision": precision}
+    return {**LAYOUT, "strategy": strategy, "precision": precision}
 
 
 def with_trainer(model, loader):

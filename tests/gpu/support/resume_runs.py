@@ -7,7 +7,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
-from launching import INTERVAL, Launch, wait_for
+from launching import INTERVAL, SHARE_GPU, Launch, wait_for
 from locations import GPU_SCRIPTS
 
 # DDP waits for the GPU in a process's first 10 steps, to time them. The last three come later.
@@ -18,6 +18,11 @@ BAD_BATCH_AT = 5  # as FAULT_AT, more than 10 steps before the last three
 TIMEOUT_S = 280
 # Emulated streams lag at random under ftrain, and not in the reference.
 DELAYS = {"EMULATED_GPU_DELAY_SEED": os.environ.get("EMULATED_GPU_DELAY_SEED", "1")}
+
+
+def gpu_of(rank):
+    """The index of a rank's GPU in this test."""
+    return 0 if SHARE_GPU in os.environ else rank
 
 
 def write_options(folder, **options):
@@ -148,7 +153,7 @@ def assert_same(found, expected):
     """Equal bits, no more waits for the GPU in the last steps, and no context on another GPU."""
     for rank, (ours, plain) in enumerate(zip(found, expected, strict=True)):
         assert ours["state"] == plain["state"]
-        assert ours["contexts"] == [rank]
+        assert ours["contexts"] == [gpu_of(rank)]
         for step in map(str, range(plain["steps"] - 3, plain["steps"])):
             waits = ours["synchronizations"][step], plain["synchronizations"][step]
             assert waits[0] <= waits[1], f"rank {rank}, step {step}: {waits}"

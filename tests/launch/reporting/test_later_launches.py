@@ -78,6 +78,7 @@ def test_a_stop_names_the_command_that_resumes(run, cause, command):
     ("error", "local_nodes", "advised"),
     [
         ("Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000", 2, True),
+        ("Multiple Ranks are using the same GPU/Partition. Set NCCL_MULTI_RANK_GPU", 2, True),
         ("Expected tensor on cuda:0 but found tensor on cuda:1", 2, True),
         ("Expected tensor on cuda:0 but found tensor on cuda:1", 0, False),
         ("found at least two devices, cuda:0 and cpu", 2, False),
@@ -92,6 +93,21 @@ def test_local_nodes_on_the_wrong_gpus_get_advice(error, local_nodes, advised):
         SimpleNamespace(config=config), end, launch, saved=False, paused=False, unsound=""
     )
     assert ("torch.cuda.set_device" in line) == advised
+    assert ("--share-gpu" in line) == advised
+
+
+@pytest.mark.parametrize(
+    ("share_gpu", "advice"), [(False, "for a test, add --share-gpu"), (True, "its NCCL_HOSTID")]
+)
+@pytest.mark.parametrize(
+    "error", ["Duplicate GPU detected", "Multiple Ranks are using the same GPU"]
+)
+def test_ranks_of_one_node_on_the_same_gpu_get_advice(error, share_gpu, advice):
+    job = SimpleNamespace(config=FtrainConfig(launch=LaunchConfig(share_gpu=share_gpu)))
+    end = EndJob(1, f"rank 1 (node 0) raised DistBackendError: {error}")
+    assert last_line(job, end, launch_of([0]), saved=False, paused=False, unsound="").endswith(
+        advice
+    )
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ from ftrain.launch.selftest.results import (
     Report,
     StateDigest,
 )
-from ftrain.launch.selftest.scenarios import plan_scenarios, ranks_per_node, unequal_hosts
+from ftrain.launch.selftest.scenarios import plan_scenarios, unequal_hosts, with_ranks
 from ftrain.snapshot.network import Interfaces
 
 SECRET = "a-secret-of-this-test"
@@ -345,11 +345,20 @@ def test_ranks_follow_the_gpus_of_all_hosts():
     def hosts(*counts):
         return [Host(node=n, name="h", versions={}, gpus=("G",) * c) for n, c in enumerate(counts)]
 
-    assert ranks_per_node(FtrainConfig(), False, hosts(8, 8)) == 8
-    assert ranks_per_node(FtrainConfig(), False, hosts(0)) == 2
-    assert ranks_per_node(TWO_NODES, False, hosts(8)) == 4
-    with pytest.raises(UsageError, match="2 ranks on a host need as many GPUs"):
-        ranks_per_node(TWO_NODES, False, hosts(1))
+    def ranks(overrides, *gpus):
+        config = resolve(overrides.split())
+        launch = with_ranks(config, "nproc_per_node" in overrides, hosts(*gpus)).launch
+        return launch.nproc_per_node, launch.share_gpu
+
+    assert ranks("", 8, 8) == (8, False)
+    assert ranks("", 0) == ranks("launch.share_gpu=true", 0) == (2, False)
+    assert ranks("launch.local_nodes=2", 8) == (4, False)
+    assert ranks("", 1) == ranks("launch.share_gpu=true", 8) == (2, True)
+    assert ranks("launch.local_nodes=2", 1) == (1, True)
+    assert ranks("launch.nnodes=2", 1, 1) == ranks("launch.nproc_per_node=1", 1) == (1, False)
+    for gpus in (1, 7):  # the host has lost the others
+        with pytest.raises(UsageError, match=r"8 ranks on a host need as many GPUs.*--share-gpu"):
+            ranks("launch.nproc_per_node=8", gpus)
     assert "7 GPUs on node 1" in unequal_hosts(hosts(8, 7), given=False)
     assert "0 GPUs on node 0" in unequal_hosts(hosts(0, 8), given=True)
     assert not unequal_hosts(hosts(8, 7), given=True)

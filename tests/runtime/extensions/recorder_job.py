@@ -32,7 +32,7 @@ def exit_at_once(*error):
 sys.excepthook = exit_at_once
 threading.excepthook = lambda failure: exit_at_once(failure.exc_value)
 backend, path, rank = sys.argv[1], sys.argv[2], int(sys.argv[3])
-device = torch.device("cuda", rank) if backend != "gloo" else torch.device("cpu")
+device = torch.device("cpu" if backend == "gloo" else f"cuda:{rank % torch.cuda.device_count()}")
 if backend != "gloo":
     torch.cuda.set_device(device)
 store = dist.FileStore(path, 2)

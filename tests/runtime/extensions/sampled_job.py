@@ -40,7 +40,7 @@ sys.excepthook = exit_at_once
 threading.excepthook = lambda failure: exit_at_once(failure.exc_value)
 backend, path, rank = sys.argv[1], sys.argv[2], int(sys.argv[3])
 on_gpu = backend != "gloo"
-device = torch.device("cuda", rank) if on_gpu else torch.device("cpu")
+device = torch.device("cuda", rank % torch.cuda.device_count()) if on_gpu else torch.device("cpu")
 if on_gpu:
     torch.cuda.set_device(device)
 store = dist.FileStore(path, 2)

@@ -98,7 +98,7 @@ def main(options):
     group = json.loads(os.environ["FTRAIN_CONTEXT"])["config"]["fleet"]["group"]
     rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     if ranks > 1 and options.get("device") == "cuda":
-        torch.cuda.set_device(rank)
+        torch.cuda.set_device(rank % torch.cuda.device_count())
         dist.init_process_group("nccl")
     elif ranks > 1:
         dist.init_process_group("gloo")

@@ -19,7 +19,7 @@ from ftrain.comms.monitoring.telemetry import Word
 
 gpu = torch.cuda.is_available()
 if gpu:
-    torch.cuda.set_device(int(os.environ["RANK"]))
+    torch.cuda.set_device(int(os.environ["RANK"]) % torch.cuda.device_count())
 device = torch.device(f"cuda:{torch.cuda.current_device()}" if gpu else "cpu")
 dist.init_process_group("nccl" if gpu else "gloo", device_id=device if gpu else None)
 rank = dist.get_rank()

@@ -20,7 +20,7 @@ import ftrain
 
 STEPS = 130
 rank, on_gpu = int(os.environ["RANK"]), torch.cuda.is_available()
-device = torch.device("cuda", rank) if on_gpu else torch.device("cpu")
+device = torch.device("cuda", rank % torch.cuda.device_count()) if on_gpu else torch.device("cpu")
 if on_gpu:
     torch.cuda.set_device(device)
 dist.init_process_group("nccl" if on_gpu else "gloo")

@@ -20,7 +20,11 @@ from torch.nn.parallel import DistributedDataParallel
 import ftrain
 
 CASE, RANK, STEPS = sys.argv[1], int(os.environ["RANK"]), 7
-DEVICE = torch.device("cuda", RANK) if sys.argv[2] == "cuda" else torch.device("cpu")
+DEVICE = (
+    torch.device("cuda", RANK % torch.cuda.device_count())
+    if sys.argv[2] == "cuda"
+    else torch.device("cpu")
+)
 FILLS, KERNELS = [], torch.library.Library("aten", "IMPL")
 
 

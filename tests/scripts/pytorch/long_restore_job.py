@@ -77,7 +77,7 @@ timeout = timedelta(seconds=3 * TIMEOUT_S if in_place else 300)
 dist.init_process_group("nccl" if device == "cuda" else "gloo", timeout=timeout)
 rank = dist.get_rank()
 if device == "cuda":
-    torch.cuda.set_device(rank)
+    torch.cuda.set_device(rank % torch.cuda.device_count())
 mesh = init_device_mesh(device, (2,))
 layer = torch.nn.Linear(4, 1, bias=False, device=device)
 torch.nn.init.zeros_(layer.weight)

@@ -19,7 +19,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 layout, device, how, limit = *sys.argv[1:4], int(sys.argv[4])
 rank = int(os.environ.get("RANK", "0"))
 if device == "cuda":
-    torch.cuda.set_device(rank)
+    torch.cuda.set_device(rank % torch.cuda.device_count())
 torch.manual_seed(0)
 layers = torch.nn.Linear(4, 8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 2)
 model = trained = torch.nn.Sequential(*layers).to(device)

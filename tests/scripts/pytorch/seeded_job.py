@@ -29,7 +29,7 @@ SAMPLES = 1000
 
 def main():
     if DEVICE == "cuda":
-        torch.cuda.set_device(RANK)
+        torch.cuda.set_device(RANK % torch.cuda.device_count())
     shape = WORLD_SIZE // TENSOR_PARALLEL, TENSOR_PARALLEL
     mesh = init_device_mesh(DEVICE, shape, mesh_dim_names=("dp", "tp"))
     group = mesh["dp"].get_local_rank()

@@ -32,7 +32,7 @@ OPTIONS = json.loads(Path("options.json").read_text())
 STEPS, BATCHES = OPTIONS["steps"], 10
 GPU = OPTIONS.get("backend", "gloo") != "gloo"
 BUCKET_MB = None if OPTIONS.get("compiled") else 1e-4  # the compiler refuses small ones
-DEVICE = torch.device("cuda", RANK) if GPU else torch.device("cpu")
+DEVICE = torch.device("cuda", RANK % torch.cuda.device_count()) if GPU else torch.device("cpu")
 
 
 def record(what, **values):

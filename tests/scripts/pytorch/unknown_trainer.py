@@ -22,7 +22,7 @@ PLAN = json.loads(Path("plan.json").read_text())
 RANK = int(os.environ["RANK"])
 WORLD = int(os.environ["WORLD_SIZE"])
 ON_GPU = torch.cuda.is_available()
-DEVICE = torch.device("cuda", RANK) if ON_GPU else torch.device("cpu")
+DEVICE = torch.device("cuda", RANK % torch.cuda.device_count()) if ON_GPU else torch.device("cpu")
 STEP_S = PLAN.get("step_s", 0.05)
 WIDTH = 7  # so that the shards are uneven
 

@@ -23,6 +23,7 @@ from metadata_tripwire import polls_real_service
 from tier_costs import COUNTER, count_launch
 
 MARK = "LAUNCH_UNDER_TEST"  # inherited by every process of a launch
+SHARE_GPU = "TEST_SHARE_GPU"  # set by tests/gpu/conftest.py; for torchrun, see one_gpu.py
 FTRAIN = (sys.executable, "-m", "ftrain.launch.cli")
 
 # A busy machine is no hang and no lost node.
@@ -87,6 +88,7 @@ class Launch:
         name, value = self._mark.split("=")
         self._log = folder / f"launch-{value}.err"
         command = [*prefix, *FTRAIN, "launch", *(["--run-dir", run_dir] if run_dir else [])]
+        command += ["--share-gpu"] * (SHARE_GPU in os.environ)
         command += [*with_settings(tokens, settings), *([script] if script else []), *arguments]
         assert not polls_real_service(command), "take spot.endpoint from metadata_server.py"
         count_launch()  # here, because the test may hide sitecustomize.py, or kill it too early

@@ -12,6 +12,7 @@
 #include <algorithm>
 #include <cstdlib>
 #include <cstring>
+#include <string_view>
 #include <vector>
 
 namespace emulator::nccl {
@@ -21,6 +22,15 @@ constexpr int kShortestPollUs = 50;
 constexpr int kLongestPollUs = 2000;
 
 std::atomic<const char*> last_refusal{""};
+
+// As in NCCL, a process reads its host's ID once.
+size_t host_hash() {
+  static const size_t hash = [] {
+    const char* id = getenv("NCCL_HOSTID");
+    return std::hash<std::string_view>{}(id ? id : "");
+  }();
+  return hash;
+}
 
 // The contents of a unique ID.
 struct FileReference {
@@ -61,16 +71,18 @@ ncclResult_t join(ncclComm_t* result, int size, const ncclUniqueId& id, int rank
   comm->size = size;
   comm->device = device;
   comm->shared = static_cast<SharedMemory*>(start);
-  // The nodes of a job that runs on one machine each count as having their own GPUs.
   Placement* placements = comm->shared->placements;
-  placements[rank] = {static_cast<int>(setting("GROUP_RANK", 0)), physical_device()};
+  placements[rank] = {host_hash(), physical_device()};
   ++comm->shared->joined;
   const bool complete = comm->wait_until([&] { return comm->shared->joined == size; });
   if (file.owner == getpid()) close(file.descriptor);
   if (!complete) return refuse(ncclInternalError, "aborted during initialization");
+  if (setting("NCCL_MULTI_RANK_GPU_ENABLE", 0)) return ncclSuccess;
   for (int other = 0; other < size; ++other) {
     if (std::count(placements, placements + size, placements[other]) > 1) {
-      return refuse(ncclInvalidUsage, "Duplicate GPU detected");
+      return refuse(ncclInvalidUsage,
+                    "Multiple Ranks are using the same GPU/Partition. Set "
+                    "NCCL_MULTI_RANK_GPU_ENABLE=1 to enable this configuration.");
     }
   }
   return ncclSuccess;

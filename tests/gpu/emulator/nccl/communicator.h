@@ -41,7 +41,7 @@ struct SplitRequest {
 };
 
 struct Placement {
-  int node;
+  size_t host_hash;
   int device;
   bool operator==(const Placement&) const = default;
 };

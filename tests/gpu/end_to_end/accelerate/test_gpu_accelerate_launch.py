@@ -32,7 +32,8 @@ def start_ranks_warm(monkeypatch, kind, folder):
 
 
 @pytest.mark.end_to_end
-@pytest.mark.gpus(2)
+@pytest.mark.gpus(2, shared=False)  # Accelerate counts the GPUs
+@pytest.mark.needs("accelerate", "deepspeed")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("kind", "version"), FILES)
 def test_a_config_file_gives_the_same_job(tmp_path, monkeypatch, warm_frameworks, kind, version):

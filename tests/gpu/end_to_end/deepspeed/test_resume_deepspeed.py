@@ -24,7 +24,7 @@ from resume_runs import (
 
 SCRIPT = "resume_deepspeed_job.py"
 
-pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.gpus(2), pytest.mark.needs("deepspeed"), pytest.mark.timeout(600)]
 group, engine = on_cpu.group, on_cpu.engine  # fixtures
 
 

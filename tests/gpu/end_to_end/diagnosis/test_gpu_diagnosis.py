@@ -7,7 +7,7 @@ from statistics import median
 
 import pytest
 import torch
-from gpu_controls import EMULATED
+from gpu_controls import EMULATED, NEWEST_NCCL
 from launching import Launch, launched, rows
 from locations import GPU_SCRIPTS
 from s3_server import free_port
@@ -166,7 +166,7 @@ def test_a_gpu_that_sticks_inside_backward_is_named_when_it_does_so_again(tmp_pa
 @pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "options",
-    [{"backend": "nccl2", "fsdp": True, "evaluation_at": 12}, {"item": True}],
+    [{"backend": NEWEST_NCCL, "fsdp": True, "evaluation_at": 12}, {"item": True}],
     ids=["nccl2", "the host is blocked before the collective"],
 )
 def test_a_stuck_gpu_is_told_from_an_evaluation_and_a_graph_capture(tmp_path, options):

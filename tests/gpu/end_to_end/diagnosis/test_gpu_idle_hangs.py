@@ -14,7 +14,7 @@ from pathlib import Path
 import torch, torch.distributed as dist, ftrain
 
 rank = int(os.environ["RANK"])
-torch.cuda.set_device(rank)
+torch.cuda.set_device(rank % torch.cuda.device_count())
 dist.init_process_group("nccl")
 
 def spin():  # as a real GPU's driver does in the waiting thread, and the emulator does not

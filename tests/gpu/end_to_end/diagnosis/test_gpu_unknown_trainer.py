@@ -11,7 +11,7 @@ from unknown_trainer_runs import (
     verdicts,
 )
 
-pytestmark = pytest.mark.gpus(3)
+pytestmark = pytest.mark.gpus(3, shared=False)
 
 LARGE_RECORDER = {"TORCH_FR_BUFFER_SIZE": "1048576"}
 

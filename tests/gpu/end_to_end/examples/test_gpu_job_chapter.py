@@ -1,25 +1,32 @@
 """docs/guide/gpu_job.md, followed as a reader would: its script and its commands."""
 
 import json
+import os
 import random
 import re
 import shlex
 import signal
 import subprocess
 import sys
-from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
-from launching import FTRAIN, PATIENT, Launch, run_launch
+from gpu_controls import EMULATED
+from launching import FTRAIN, PATIENT, SHARE_GPU, Launch, run_launch
 from locations import ROOT
 from resume_runs import DELAYS, until
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoModelForCausalLM, LlamaConfig, PreTrainedTokenizerFast
 
-pytestmark = [pytest.mark.end_to_end, pytest.mark.gpus(2), pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.end_to_end,
+    pytest.mark.needs("datasets", "torchdata"),
+    pytest.mark.timeout(900),
+]
 
 PAGE = (ROOT / "docs/guide/gpu_job.md").read_text()
+GPUS = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1").split(",")
 LENGTH = 8
 SMALL = ["--model=tiny", f"--length={LENGTH}", "--accumulate=2"]
 WORDS = ["<unk>", "</s>", *(f"w{number}" for number in range(62))]
@@ -123,14 +130,14 @@ def write_data(folder):
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch, warm_frameworks):
-    """The reader's directory, on a host with two GPUs."""
+    """The reader's directory, on a host with one GPU."""
     (script,) = blocks("python")
-    if not Path("/dev/nvidiactl").exists():  # the emulator can't run Inductor's kernels
+    if EMULATED:  # it can't run Inductor's kernels
         script = edited(script, "layer.compile()", 'layer.compile(backend="aot_eager")')
     (tmp_path / "train.py").write_text(script)
     write_model(tmp_path / "tiny")
     write_data(tmp_path / "data")
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", GPUS[0])
     monkeypatch.setenv("HF_HOME", str(tmp_path / "huggingface"))
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     with warm_frameworks():
@@ -145,7 +152,8 @@ def train_without_ftrain(folder, tokens):
     (folder / "plain.py").write_text(script)
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]
     torchrun += ["--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1"]
-    run(folder, *torchrun, "plain.py", *tokens[tokens.index("train.py") + 1 :], *SMALL)
+    with mock.patch.dict(os.environ, {SHARE_GPU: "1"}):
+        run(folder, *torchrun, "plain.py", *tokens[tokens.index("train.py") + 1 :], *SMALL)
     return torch.load(folder / "plain-0.pt", weights_only=True)
 
 
@@ -170,6 +178,7 @@ def test_the_drill_ends_with_the_weights_of_plain_pytorch(folder):
     (incident,) = done.events("incident")
     assert incident["restore"]["level"] == "parity"
     assert "rebuilt from parity" in done.shown
+    assert f"the ranks on this host share GPU {GPUS[0]} and take turns on it" in done.shown
     assert "warning:" not in done.shown
     assert "node 1 was lost" in run(folder, *FTRAIN, *command("ftrain report"))
 
@@ -210,15 +219,20 @@ def test_imported_weights_replace_the_initial_ones(folder):
         assert 0 < (tuned[name] - before.float()).abs().max() < 0.01, name
 
 
-def test_a_drill_with_the_local_ranks_gpu_ends_with_advice(folder):
+@pytest.mark.gpus(2, shared=False)
+def test_on_two_gpus_a_drill_with_the_local_ranks_gpu_ends_with_advice(folder, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(GPUS[:2]))
     script = folder / "train.py"
     script.write_text(edited(script.read_text(), '"RANK"', '"LOCAL_RANK"'))
     drill = command("faults=kill_node")
     done = run_launch(folder, *drill[1:], **options_of(drill), code=1, timeout_s=600)
     last = done.shown.splitlines()[-1]
     assert re.fullmatch(
-        r"ftrain: rank 1 .*instead of LOCAL_RANK; rank 1's log: .*/stderr.log", last
+        r"ftrain: rank \d .*add --share-gpu.* LOCAL_RANK; rank \d's log: .*/stderr.log", last
     )
+    drill.insert(1, "--share-gpu")
+    (incident,) = launch(folder, drill).events("incident")
+    assert (incident["restore"]["level"], incident["check"]) == ("parity", "exact")
 
 
 def test_with_a_map_style_dataset_the_survivor_recovers_in_place(folder):

@@ -1,4 +1,4 @@
-"""The README's first command with a CUDA build of torch, on two GPUs and without them."""
+"""The README's first command with a CUDA build of torch, on GPUs and without them."""
 
 import re
 import shlex
@@ -7,6 +7,7 @@ import shutil
 import pytest
 from launching import PATIENT, run_launch
 from locations import ROOT
+from resume_runs import gpu_of
 
 COMMAND = re.search(r"^ftrain launch (.*)", (ROOT / "README.md").read_text(), re.MULTILINE)[1]
 SMALL = " --preset 0.5m --seq=8 --batch-size=4"
@@ -42,7 +43,7 @@ def launch(folder, example, command, **environment):
     ],
     ids=["starter", "llama"],
 )
-def test_the_readme_command_trains_through_a_sigkill_on_two_gpus(tmp_path, example, command):
+def test_the_readme_command_trains_through_a_sigkill_on_gpus(tmp_path, example, command):
     done = launch(tmp_path, example, command)
     (incident,) = done.events("incident")
     assert "SIGKILL" in incident["cause"]
@@ -52,7 +53,7 @@ def test_the_readme_command_trains_through_a_sigkill_on_two_gpus(tmp_path, examp
     losses = losses or re.findall(r"training loss ([\d.]+)", done.shown)
     assert float(losses[-1]) < float(losses[0]) - 1
     assert "rank 0: nccl, GPU 0." in done.shown
-    assert "rank 1: nccl, GPU 1." in done.shown
+    assert f"rank 1: nccl, GPU {gpu_of(1)}." in done.shown
 
 
 @pytest.mark.end_to_end

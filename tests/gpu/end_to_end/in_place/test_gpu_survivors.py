@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from gpu_controls import NEWEST_NCCL
 from in_place_runs import assert_undisturbed, from_warm_spares, incidents, surviving
 from resume_runs import DELAYS
 
@@ -31,8 +32,8 @@ def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled)
     replaced = [[faults[5]["rank"]], [0], [1], []]
     if compiled:  # each new process compiles for seconds
         del faults[17]
-    options = {"steps": 20, "backend": backend, "compiled": compiled, "epochs": not compiled}
-    options["mesh"] = True
+    options = {"steps": 20, "compiled": compiled, "epochs": not compiled}
+    options |= {"mesh": True, "backend": NEWEST_NCCL if backend == "nccl2" else backend}
     tokens = "--local-nodes=2", "--spares=1", "detection.hang_s=5"
     with (
         mock.patch.dict("os.environ", DELAYS),
@@ -49,7 +50,7 @@ def test_only_a_group_that_the_script_splits_itself_is_an_obstacle():
     with Patches(IN_PLACE) as patches:
         groups = Groups(patches, alone=False)
         dist.init_process_group(
-            "nccl2", store=dist.HashStore(), rank=0, world_size=1, device_id=gpu
+            NEWEST_NCCL, store=dist.HashStore(), rank=0, world_size=1, device_id=gpu
         )
         try:
             assert dist.new_group().bound_device_id == dist.group.WORLD.bound_device_id == gpu

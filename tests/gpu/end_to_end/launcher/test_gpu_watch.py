@@ -7,7 +7,7 @@ import pytest
 from launching import wait_for
 from unknown_trainer_runs import DUTIES, trainer, verdicts
 
-pytestmark = [pytest.mark.gpus(3), pytest.mark.end_to_end, pytest.mark.emulated_only]
+pytestmark = [pytest.mark.gpus(3, shared=False), pytest.mark.end_to_end, pytest.mark.emulated_only]
 
 
 def test_a_busy_gpu_and_a_lost_one_are_named_and_the_ranks_are_left_alone(tmp_path):

@@ -14,7 +14,7 @@ from resume_runs import (
 
 SCRIPT = "resume_strategies_job.py"
 
-pytestmark = [pytest.mark.gpus(2), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.gpus(2), pytest.mark.needs("deepspeed"), pytest.mark.timeout(900)]
 
 
 @pytest.fixture(autouse=True)

@@ -55,7 +55,7 @@ MXFP8 = [
     "mixed_precision.fp8_param_gather=True",
     "mixed_precision.reuse_grad_buf_for_mxfp8_param_ag=True",
 ]
-NODES = "--local-nodes=2", "--nproc-per-node=1"
+NODES = "--local-nodes=2", "--share-gpu", "--nproc-per-node=1"
 UNPROTECTED = "Megatron-Bridge trains without snapshots"
 READ_LOSSES = """
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator

@@ -51,7 +51,7 @@ def experts(tmp_path_factory):
     folder = tmp_path_factory.mktemp("experts")
     printed = torchrun(folder / "plain", 4, PRETRAIN, *GPT, *EXPERTS)
     (folder / "wait-10").touch()
-    nodes = "--local-nodes=2", "--nproc-per-node=2"
+    nodes = "--local-nodes=2", "--share-gpu", "--nproc-per-node=2"
     kill = "faults.schedule=[{kind:sigkill,at_step:5,rank:1}]"
     saving = "launch.stop_grace_s=120", "checkpoint.every_steps=100"  # none with Megatron's
     with attached(folder, EXPERTS, *nodes, kill, *saving) as first:

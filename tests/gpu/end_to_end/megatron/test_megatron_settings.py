@@ -64,7 +64,7 @@ def test_kills_a_lost_node_and_a_stop_end_as_under_torchrun(pretrained, tmp_path
     printed = torchrun(tmp_path / "plain", 2, PRETRAIN, *GPT, *arguments)
     for step in (0, 1, 6):
         (tmp_path / f"wait-{step}").touch()
-    nodes = "--local-nodes=2", "--nproc-per-node=1", "snapshot.every_steps=1"
+    nodes = "--local-nodes=2", "--share-gpu", "--nproc-per-node=1", "snapshot.every_steps=1"
     kill = "faults.schedule=[{kind:sigkill,at_step:4,rank:0}]"
     with attached(tmp_path, arguments, *nodes, kill, "launch.stop_grace_s=120") as first:
         for step, victim in ((0, "rank"), (1, "agent")):

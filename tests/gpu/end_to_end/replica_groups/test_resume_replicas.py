@@ -8,7 +8,7 @@ import pytest
 import torch
 from diloco_fleet import Reference, fleet_in, settings
 from diloco_replay import exchanges, replay
-from resume_runs import TIMEOUT_S, launching, results, waiting, write_options
+from resume_runs import TIMEOUT_S, gpu_of, launching, results, waiting, write_options
 from test_diloco_parts import outer_state
 from test_diloco_sites import after, effort, trained
 
@@ -45,7 +45,7 @@ def test_a_killed_group_rejoins_and_all_end_equal(tmp_path, case, tokens, long_k
         assert re.fullmatch("2+1+2+", "".join(sizes))
     found = [*results(tmp_path, "group0", 2), *results(tmp_path, "group1", 2)]
     assert [one["state"] for one in found] == [found[0]["state"]] * 4
-    assert [one["contexts"] for one in found] == [[0], [1], [0], [1]]
+    assert [one["contexts"] for one in found] == [[gpu_of(0)], [gpu_of(1)]] * 2
 
 
 @pytest.mark.parametrize("mode", ["streaming", "async"])

@@ -16,6 +16,7 @@ from resume_runs import (
     assert_same,
     crash,
     finish,
+    gpu_of,
     killed,
     launching,
     results,
@@ -127,7 +128,7 @@ def test_checkfree_averages_the_neighbours_and_a_step_never_waits_for_the_gpu(tm
     assert first != second
     torch.testing.assert_close(rebuilt, first * before + second * after, rtol=0, atol=1e-3)
     for rank, one in enumerate(found):
-        assert one["contexts"] == [rank]
+        assert one["contexts"] == [gpu_of(rank)]
         assert [one["synchronizations"][str(STEPS - back)] for back in (1, 2, 3)] == [0, 0, 0]
 
 
@@ -147,6 +148,7 @@ def test_different_batches_raise_in_the_next_step_also_if_the_gpu_has_kept_up(mo
     assert not check.add(equal)
 
 
+@pytest.mark.needs("transformers")
 def test_a_pipeline_loads_a_llama_onto_the_gpu(tmp_path, capsys):
     from safetensors.torch import save_file
     from transformers import LlamaConfig, LlamaForCausalLM

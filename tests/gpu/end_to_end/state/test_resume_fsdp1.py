@@ -17,6 +17,7 @@ def weights_in(folder):
 
 @pytest.mark.end_to_end
 @pytest.mark.gpus(2)
+@pytest.mark.needs("peft")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("case", "source"),

@@ -9,7 +9,10 @@ from resume_runs import assert_same, killed, torchrun
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("script", "case"),
-    [("resume_trainer_job.py", "lora"), ("resume_lightning_job.py", "lightning")],
+    [
+        pytest.param("resume_trainer_job.py", "lora", marks=pytest.mark.needs("peft")),
+        pytest.param("resume_lightning_job.py", "lightning", marks=pytest.mark.needs("lightning")),
+    ],
 )
 def test_a_killed_trainer_ends_as_without_ftrain(tmp_path, warm_frameworks, script, case):
     with warm_frameworks():

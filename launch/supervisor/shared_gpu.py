@@ -1,0 +1,47 @@
+"""Decides whether the ranks share a GPU, and says so."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+from ftrain.comms.environment import inherited_environment
+from ftrain.configs.schema import FtrainConfig, LaunchConfig
+from ftrain.launch.common.cluster.devices import shared_device
+from ftrain.launch.common.cluster.hardware import load_nvml
+
+
+def with_shared_gpu(config: FtrainConfig) -> FtrainConfig:
+    """Local nodes are a rehearsal, so they share the GPU of a host that has only one."""
+    launch = config.launch
+    if launch.share_gpu or launch.local_nodes < 2 or _visible_gpus() != 1:
+        return config
+    return replace(config, launch=replace(launch, share_gpu=True))
+
+
+def sharing_notes(settings: LaunchConfig) -> list[str]:
+    """The line that a launch with a shared GPU begins with."""
+    if not settings.share_gpu or not (device := shared_device()):
+        return []
+    return [
+        f"the ranks on this host share GPU {device} and take turns on it, so no rank is judged slow"
+    ]
+
+
+def _visible_gpus() -> int:
+    """Counts with NVML, because importing torch would delay the launch."""
+    try:
+        nvml = load_nvml()
+    except OSError, ImportError:
+        return 0
+    count = 0
+    with suppress(nvml.NVMLError):
+        nvml.nvmlInit()
+        try:
+            count = nvml.nvmlDeviceGetCount()
+        finally:
+            nvml.nvmlShutdown()
+    visible = inherited_environment().get("CUDA_VISIBLE_DEVICES")
+    if visible is None:
+        return count
+    return min(count, len(visible.split(","))) if shared_device() else 0
