@@ -10,6 +10,8 @@ from contextlib import suppress
 from launching import INTERVAL, SHARE_GPU, Launch, wait_for
 from locations import GPU_SCRIPTS
 
+from ftrain.launch.reporting.status import read_status
+
 # DDP waits for the GPU in a process's first 10 steps, to time them. The last three come later.
 STEPS, FAULT_AT, CHECKPOINT_AT = 20, 8, 5
 STEPS_WITHOUT_DDP = 14  # the last three come after the restart check
@@ -115,6 +117,12 @@ def resume(folder, script, case, ranks=2, steps=STEPS, tokens=()):
     return results(folder, case, ranks)
 
 
+def parity_steps(launch):
+    """The ranks' newest steps that have parity. On a busy machine, that of step 0 takes seconds."""
+    nodes = read_status(launch.run_dir).nodes
+    return {rank.parity_step for node in nodes for rank in node.ranks} or {None}
+
+
 def killed(folder, script, case, source, steps=STEPS, snapshots=SNAPSHOTS):
     """The results of two ranks after a SIGKILL of rank 1 ("memory"), of its node's agent
     ("parity") or of the whole launch ("disk")."""
@@ -127,7 +135,7 @@ def killed(folder, script, case, source, steps=STEPS, snapshots=SNAPSHOTS):
         waiting(launch, 0)
         rank, agent = waiting(launch, 1)
         if source == "parity":
-            until(launch, lambda: {one["data"]["node"] for one in launch.events("parity")} >= {0})
+            until(launch, lambda: parity_steps(launch) <= set(snapshots))
         os.kill(rank if source == "memory" else agent, signal.SIGKILL)
         finish(launch, source, snapshots)
     return results(folder, case, 2)

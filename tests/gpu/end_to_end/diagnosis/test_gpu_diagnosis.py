@@ -246,6 +246,7 @@ def test_a_gpu_that_waits_in_a_captured_collective_is_not_stuck(tmp_path, first)
 
 
 @pytest.mark.end_to_end
+@pytest.mark.gpus(2, shared=False)
 @pytest.mark.parametrize("fsdp", [False, True], ids=["DDP is swapped", "FSDP is reported"])
 def test_a_slow_gpu_is_named(tmp_path, fsdp):
     tokens = ("--local-nodes=2",) if fsdp else (*WITH_A_SPARE, "detection.stragglers=swap")

@@ -16,6 +16,7 @@ import torch, torch.distributed as dist, ftrain
 rank = int(os.environ["RANK"])
 torch.cuda.set_device(rank % torch.cuda.device_count())
 dist.init_process_group("nccl")
+set_timeout = getattr(dist, "set_timeout", None) or dist.distributed_c10d._set_pg_timeout
 
 def spin():  # as a real GPU's driver does in the waiting thread, and the emulator does not
     while True:
@@ -47,7 +48,7 @@ for step, _ in session.steps():
     if step == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "1":
         with session.phase("evaluate"):
             dist.barrier()
-            dist.set_timeout(datetime.timedelta(seconds=3))
+            set_timeout(datetime.timedelta(seconds=3))
             while rank:
                 sum(range(1000))
             dist.all_reduce(total := torch.ones(1, device="cuda"))
