@@ -19,6 +19,8 @@ from typing import Any
 
 from summaries import to_json
 
+from ftrain.recovery.process_usage import usage_of
+
 ROOT = Path(__file__).resolve().parent.parent
 EXAMPLE = ROOT / "examples" / "llama" / "train.py"
 RESULTS = ROOT / "benchmarks" / "results"
@@ -119,6 +121,17 @@ class Launch:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
+
+    def kill(self) -> None:
+        """SIGKILL to all of its processes. They are stopped first, so that none can react."""
+        if self.process.poll() is None:
+            pids = sorted(usage_of(self.process.pid).processes)
+            for number in (signal.SIGSTOP, signal.SIGKILL):
+                for pid in pids:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, number)
+        self.process.wait()
+        self.end()
 
 
 @contextlib.contextmanager

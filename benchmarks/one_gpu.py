@@ -41,7 +41,6 @@ from common import (
     Launch,
     LaunchError,
     Record,
-    launched,
     machine,
     print_records,
     print_table,
@@ -211,14 +210,15 @@ def launch_and_measure(arm: str, mode: str, args: argparse.Namespace, top: Path)
     command += [f"--compiler={args.compiler}"] * (mode == "compiled")
     command += ["--ftrain"] * (arm != "torchrun")
     environment = {"TORCHINDUCTOR_CACHE_DIR": str(top / "inductor"), "HF_HUB_OFFLINE": "1"}
-    began_s = time.monotonic()
+    launch = Launch(command, folder, environment)
     try:
-        with launched(command, folder, environment) as launch:
-            found = measure(Run(launch, args), arm, mode)
+        found = measure(Run(launch, args), arm, mode)
     finally:
+        launch.kill()  # a stop would take the time to save
         for saved in (folder / "dcp", folder / "run" / "checkpoints"):
             shutil.rmtree(saved, ignore_errors=True)
-    return {"mode": mode, "arm": arm, **found, "launch_s": time.monotonic() - began_s}
+    launch_s = (time.monotonic_ns() - launch.began_ns) / 1e9
+    return {"mode": mode, "arm": arm, **found, "launch_s": launch_s}
 
 
 def measure_rates(size: str) -> dict[str, float]:

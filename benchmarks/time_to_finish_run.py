@@ -9,7 +9,6 @@ a failure. Its replacement is launched at the moment of the loss.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import os
 import signal
@@ -145,7 +144,7 @@ class Run:
             self._train()
         finally:
             for launch in self._started:
-                _kill(launch)
+                launch.kill()
 
     def events(self, kind: str) -> list[Record]:
         """From ftrain's log."""
@@ -253,20 +252,8 @@ class Run:
         if fault.kind == "rank":
             os.kill(pid, signal.SIGKILL)
         elif fault.kind == "node":
-            _kill(self._hosts.pop(host))
+            self._hosts.pop(host).kill()
             if not self.job.spare_step:
                 self._start(host)
         else:
             self._hosts.pop(host).process.terminate()
-
-
-def _kill(launch: Launch) -> None:
-    """SIGKILL to every process of a host. They are stopped first, so that none can react."""
-    if launch.process.poll() is None:
-        pids = sorted(usage_of(launch.process.pid).processes)
-        for number in (signal.SIGSTOP, signal.SIGKILL):
-            for pid in pids:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, number)
-    launch.process.wait()
-    launch.end()
