@@ -1,9 +1,11 @@
 """Scripts written for torchrun: without a Session loop, with uneven inputs, or as a sweep."""
 
+import secrets
 import subprocess
 import sys
 
 import pytest
+import torch
 from launching import launched, wait_for
 
 TWO = ("--nproc-per-node", "2")
@@ -174,3 +176,25 @@ def test_join_under_torchrun(tmp_path, batches, saved):
     subprocess.run(command, cwd=tmp_path, check=True, timeout=120)
     manifests = tmp_path.glob("ftrain-runs/train/checkpoints/*/[0-9]*.json")
     assert [int(path.stem) for path in manifests] == saved
+
+
+@pytest.mark.end_to_end
+@pytest.mark.skipif(torch.__version__ < "2.16", reason="the TCPStore has no TLS")
+def test_the_users_key_protects_the_store_of_each_generation(tmp_path):
+    body = """
+for step in range(10):
+    train()
+del os.environ["TORCH_TCPSTORE_TLS_PSK_FILE"]
+try:
+    dist.TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+except dist.DistError as error:
+    print(f"attempt {ftrain.attempt().number} without the key: {error}")
+dist.barrier()
+"""
+    (key := tmp_path / "store.key").touch(0o600)
+    key.write_text(f"{secrets.token_hex(32)}\n")
+    options = (*TWO, "faults.schedule=[{kind:exit,rank:1,at_step:5}]")
+    env = {"TORCH_TCPSTORE_TLS_PSK_FILE": str(key)}
+    with launched(tmp_path, SETUP + body, *options, env=env) as launch:
+        assert launch.wait() == 0
+    assert launch.shown.count("attempt 2 without the key: Server requires TLS") == 2
