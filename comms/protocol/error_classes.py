@@ -39,7 +39,7 @@ _DEVICE_FAULT = _any_of(
     r"uncorrectable (?:ECC|NVLink) error",
     r"GPU has fallen off the bus",
     r"GPU is lost",
-    r"GPU requires reset",
+    r"GPU requires (?:reset|restart)",
 )
 _MISSING_GPU = re.compile(r"invalid device ordinal")
 _HARDWARE = _any_of(

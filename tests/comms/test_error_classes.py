@@ -121,6 +121,7 @@ HARDWARE = [
     "RuntimeError: CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error",
     "RuntimeError: Xid 79, GPU has fallen off the bus.",
     "pynvml.NVMLError_GpuIsLost: GPU is lost",
+    "pynvml.NVMLError_ResetRequired: GPU requires restart",
     "RuntimeError: CUDA unknown error - this may be due to an incorrectly set up environment",
     "RuntimeError: CUDA error: CUDA-capable device(s) is/are busy or unavailable",
     "RuntimeError: No CUDA GPUs are available",

@@ -57,6 +57,15 @@ def test_collectives_and_sends_give_the_results_computed_on_the_cpu(backend, tmp
     assert not list(temporary.glob("*nccl*"))
 
 
+@pytest.mark.emulated_only
+def test_nccl_words_a_cuda_error_as_its_source_does():
+    nccl, pointer = ctypes.CDLL("libcuda.so.1"), ctypes.c_void_p()
+    nccl.ncclGetLastError.restype = ctypes.c_char_p
+    with ThreadPoolExecutor(1) as pool:  # CUDA keeps the error for the calling thread
+        result = pool.submit(nccl.ncclMemAlloc, ctypes.byref(pointer), ctypes.c_size_t(1 << 42))
+    assert (result.result(), nccl.ncclGetLastError(None)) == (1, b"Cuda failure 'out of memory'")
+
+
 # Streams
 
 

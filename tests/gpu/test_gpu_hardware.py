@@ -1,5 +1,6 @@
 """The agent's NVML queries, through nvidia-ml-py, on the emulator."""
 
+import ctypes
 from contextlib import closing
 
 import pynvml
@@ -50,6 +51,50 @@ def test_the_reader_finds_what_nvml_reports(controls, found):
     assert now["GPU 0"] == GpuState(uuid="GPU-e0000000-0000-4000-8000-000000000000", **healthy)
     gpu, first = now["GPU 1"], before["GPU 1"]
     assert [one.text for one in (*gpu.conditions("", first), *gpu.events("", first))] == found
+
+
+@pytest.fixture
+def closed_nvml():
+    """torch opens NVML in this process, and never closes it."""
+    library, users = ctypes.CDLL("libnvidia-ml.so.1"), 0
+    while library.nvmlShutdown() == 0:
+        users += 1
+    yield
+    for _ in range(users):
+        library.nvmlInit_v2()
+
+
+def test_a_lost_gpu_is_lost_to_every_new_reading_until_it_answers(closed_nvml):
+    with closing(GpuReader()) as reader, closing(GpuReader()) as of_a_later_launch:
+        reader.read()
+        set_health(1, lost=True)
+        assert reader.read()["GPU 1"].lost
+        reader.close()
+        for one in (reader, of_a_later_launch):
+            assert [gpu.lost for gpu in one.read().values()][:2] == [False, True]
+        with pytest.raises(pynvml.NVMLError_Unknown):
+            pynvml.nvmlDeviceGetHandleByIndex(1)
+        set_health(1, lost=False, handle_error=pynvml.NVML_ERROR_NO_PERMISSION)
+        assert reader.read()["GPU 1"].lost
+        set_health(1, handle_error=0)
+        assert not reader.read()["GPU 1"].lost
+
+
+@pytest.mark.parametrize(
+    ("error", "found"),
+    [
+        (pynvml.NVML_ERROR_NO_PERMISSION, []),
+        (pynvml.NVML_ERROR_RESET_REQUIRED, ["recovery_action"]),
+        (pynvml.NVML_ERROR_INSUFFICIENT_POWER, ["gpu_lost"]),
+        (pynvml.NVML_ERROR_IRQ_ISSUE, ["gpu_lost"]),
+        (pynvml.NVML_ERROR_UNKNOWN, ["gpu_lost"]),
+    ],
+)
+def test_a_gpu_without_a_handle(error, found):
+    set_health(1, handle_error=error)
+    with closing(GpuReader()) as reader:
+        gpu = reader.read()["GPU 1"]
+    assert [one.kind for one in gpu.conditions("", gpu)] == found
 
 
 @pytest.mark.parametrize(

@@ -23,15 +23,18 @@ enum Result {
   kUninitialized = 1,
   kInvalidArgument = 2,
   kNotSupported = 3,
+  kNoPermission = 4,
   kNotFound = 6,
   kInsufficientSize = 7,
   kTimeout = 10,
   kGpuIsLost = 15,
+  kResetRequired = 16,
   kVersionMismatch = 25,
+  kUnknown = 999,
 };
 
 struct Device {
-  char unused;
+  std::atomic<bool> open;  // it has had a handle since NVML was initialized
 };
 Device devices[kMaxDevices];  // a handle is the address of one of these
 
@@ -158,7 +161,9 @@ Result nvmlInitWithFlags(unsigned) { return nvmlInit_v2(); }
 
 Result nvmlShutdown() {
   if (!initializations) return kUninitialized;
-  --initializations;
+  if (--initializations == 0) {
+    for (Device& device : devices) device.open = false;
+  }
   return kSuccess;
 }
 
@@ -168,12 +173,14 @@ const char* nvmlErrorString(Result result) {
     case kUninitialized: return "Uninitialized";
     case kInvalidArgument: return "Invalid Argument";
     case kNotSupported: return "Not Supported";
+    case kNoPermission: return "Insufficient Permissions";
     case kNotFound: return "Not Found";
     case kInsufficientSize: return "Insufficient Size";
     case kTimeout: return "Timeout";
     case kGpuIsLost: return "GPU is lost";
+    case kResetRequired: return "GPU requires reset";
+    default: return "Unknown Error";
   }
-  return "Unknown Error";
 }
 
 Result nvmlSystemGetDriverVersion(char* text, unsigned length) {
@@ -194,9 +201,15 @@ Result nvmlDeviceGetCount_v2(unsigned* count) {
 }
 ALIAS(nvmlDeviceGetCount, nvmlDeviceGetCount_v2);
 
+// The driver still counts a lost GPU, but says that it is lost only to those who had opened it.
 Result nvmlDeviceGetHandleByIndex_v2(unsigned index, Device** device) {
   *device = index < kMaxDevices ? &devices[index] : nullptr;
-  return check(*device);
+  if (Result error = check(*device)) {
+    return error == kGpuIsLost && !(*device)->open ? kUnknown : error;
+  }
+  if (const auto error = control(*device, "handle_error")) return static_cast<Result>(error);
+  (*device)->open = true;
+  return kSuccess;
 }
 ALIAS(nvmlDeviceGetHandleByIndex, nvmlDeviceGetHandleByIndex_v2);
 

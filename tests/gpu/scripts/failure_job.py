@@ -36,6 +36,8 @@ if not options.get("plain"):
         failure, failure_step = options["failures"][attempt], 3 * attempt + 5
     elif launch_context().node == options.get("bad_node") or rank == options.get("bad_rank"):
         failure, failure_step = ("watchdog", "python")[attempt % 2], 5
+    elif launch_context().node == options.get("dead_card"):
+        failure, failure_step = ("card", "card in wait")[attempt % 2], 5
 
 
 def fail_now(*_):
@@ -67,6 +69,14 @@ for step in steps:
     elif now == "backward":
         idle()
         loss.register_hook(fail_now)
+    elif now in ("card", "card in wait", "peer in wait"):
+        pending = torch.ones(1, device=device)
+        gpu_controls.busy(600)
+        work = dist.all_reduce(pending, async_op=True)
+        gpu_controls.fail_network(own_card=now != "peer in wait")
+        while now == "card" or not work.is_completed():  # NCCL's watchdog aborts the process
+            time.sleep(0.01)
+        work.wait()
     elif now == "memory":
         torch.empty(1 << 42, device=device)
     elif now in ("kill", "reset", "lost"):

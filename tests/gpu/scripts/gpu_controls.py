@@ -54,6 +54,14 @@ def fault(code=ILLEGAL_ADDRESS):
         torch._assert_async(torch.zeros((), device="cuda"))
 
 
+def fail_network(*, own_card):
+    """Give this process's communicators the error of a failed network card, or of a silent peer.
+
+    Only the emulator can: mark the test ``emulated_only``.
+    """
+    _driver().emulator_fail_network(own_card)
+
+
 def contexts():
     """The indices of the GPUs on which this process has a context."""
     found = []

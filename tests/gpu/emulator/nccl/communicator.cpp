@@ -51,15 +51,17 @@ int open_referenced(const FileReference& file) {
 
 ncclResult_t join(ncclComm_t* result, int size, const ncclUniqueId& id, int rank) {
   if (size > kMaxRanks) return refuse(ncclInvalidArgument, "the emulated NCCL supports 16 ranks");
-  if (rank < 0 || rank >= size) return refuse(ncclInvalidArgument, "invalid rank");
+  if (rank < 0 || rank >= size) return refuse(ncclInvalidArgument, "Invalid rank requested");
   int device;
-  if (cudaGetDevice(&device) || cudaSetDevice(device))
-    return refuse(ncclUnhandledCudaError, "no usable GPU");
+  if (ncclResult_t error = check_cuda(cudaGetDevice(&device))) return error;
+  if (ncclResult_t error = check_cuda(cudaSetDevice(device))) return error;
   FileReference file;
   memcpy(&file, &id, sizeof file);
   const int descriptor = open_referenced(file);
-  if (descriptor < 0)
-    return refuse(ncclRemoteError, "the process that made the unique ID has exited");
+  if (descriptor < 0)  // the process that made the unique ID has exited
+    return refuse(ncclRemoteError,
+                  "ncclOsSocketStartConnect: connect to 127.0.0.1<47000> returned Connection "
+                  "refused, exceeded error retry count after 35 attempts");
   void* start =
       mmap(nullptr, sizeof(SharedMemory), PROT_READ | PROT_WRITE, MAP_SHARED, descriptor, 0);
   close(descriptor);
@@ -152,10 +154,7 @@ bool ncclComm::exchange(Rounds& rounds, const Work& post, const Work& read) cons
 ncclResult_t ncclComm::launch(cudaStream_t stream, Work work) {
   if (aborted) return refuse(ncclInvalidUsage, "the communicator was aborted or destroyed");
   std::lock_guard lock(launch_mutex);
-  if (launch_after(last_operation, stream, std::move(work))) {
-    return refuse(ncclUnhandledCudaError, "Cuda failure in a kernel launch");
-  }
-  return ncclSuccess;
+  return check_cuda(launch_after(last_operation, stream, std::move(work)));
 }
 
 const char* ncclGetLastError(ncclComm_t) { return last_refusal; }
@@ -211,12 +210,6 @@ ncclResult_t ncclCommSplit(ncclComm_t comm, int color, int key, ncclComm_t* resu
   return join(result, members.size(), requests[members.front()].id, rank);
 }
 
-// As between the GPUs of one node, nothing tells a rank that its peer has died.
-ncclResult_t ncclCommGetAsyncError(ncclComm_t, ncclResult_t* error) {
-  *error = ncclSuccess;
-  return ncclSuccess;
-}
-
 ncclResult_t ncclCommCount(const ncclComm_t comm, int* size) {
   *size = comm->size;
   return ncclSuccess;
@@ -236,8 +229,7 @@ ncclResult_t ncclCommFinalize(ncclComm_t comm) {
   std::unique_lock lock(comm->launch_mutex);
   const auto last = comm->last_operation;
   lock.unlock();
-  return last && wait_for(*last) ? refuse(ncclUnhandledCudaError, "Cuda failure while finalizing")
-                                 : ncclSuccess;
+  return last ? check_cuda(wait_for(*last)) : ncclSuccess;
 }
 
 // Real NCCL then frees the communicator's GPU memory, which waits for all work on that GPU. So an
@@ -272,11 +264,7 @@ ncclResult_t ncclCommRegister(const ncclComm_t, void* buffer, size_t, void** han
 ncclResult_t ncclCommDeregister(const ncclComm_t, void*) { return ncclSuccess; }
 
 ncclResult_t ncclMemAlloc(void** pointer, size_t bytes) {
-  return cudaMalloc(pointer, bytes) ? refuse(ncclUnhandledCudaError, "Cuda failure in cudaMalloc")
-                                    : ncclSuccess;
+  return check_cuda(cudaMalloc(pointer, bytes));
 }
 
-ncclResult_t ncclMemFree(void* pointer) {
-  return cudaFree(pointer) ? refuse(ncclUnhandledCudaError, "Cuda failure in cudaFree")
-                           : ncclSuccess;
-}
+ncclResult_t ncclMemFree(void* pointer) { return check_cuda(cudaFree(pointer)); }

@@ -58,6 +58,8 @@ struct SharedMemory {
 
 // Returns the error, and keeps the text for ncclGetLastError.
 ncclResult_t refuse(ncclResult_t error, const char* reason);
+// The result for a CUDA call's, with NCCL's text if that has failed.
+ncclResult_t check_cuda(cudaError_t error);
 size_t element_bytes(ncclDataType_t type);
 
 }  // namespace emulator::nccl

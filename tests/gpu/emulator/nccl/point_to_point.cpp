@@ -97,7 +97,7 @@ ncclResult_t ncclGroupStart() {
 }
 
 ncclResult_t ncclGroupEnd() {
-  if (group_depth == 0) return refuse(ncclInvalidUsage, "ncclGroupEnd without ncclGroupStart");
+  if (group_depth == 0) return refuse(ncclInvalidUsage, "ncclGroupEnd: not in a group call.");
   if (--group_depth > 0) return ncclSuccess;
   for (const Batch& batch : std::exchange(batches, {})) {
     const auto kernel = [batch] { run(*batch.comm, batch.transfers); };

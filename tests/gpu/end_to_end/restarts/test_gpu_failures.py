@@ -180,6 +180,26 @@ def test_a_node_with_repeated_cuda_errors_is_replaced(tmp_path, plain):
 
 
 @pytest.mark.end_to_end
+@pytest.mark.emulated_only
+def test_a_node_whose_network_card_fails_is_replaced(tmp_path, plain):
+    """The first error comes from NCCL's watchdog, and the second from a wait."""
+    launch = run(tmp_path, "--local-nodes=2", "--spares=1", dead_card=1)
+    assert weights(tmp_path) == plain
+    assert quarantines(launch) == [(1, False)], launch.shown
+    assert re.search("its ranks failed 2 times, last with .*unhandled system error", launch.shown)
+
+
+@pytest.mark.end_to_end
+@pytest.mark.emulated_only
+def test_a_wait_that_fails_for_a_peer_counts_against_no_node(tmp_path, plain):
+    launch = run(tmp_path, "--local-nodes=2", "--spares=1", failures=["peer in wait"] * 2)
+    assert weights(tmp_path) == plain
+    assert quarantines(launch) == [], launch.shown
+    causes = [one["cause"] for one in launch.events("incident")]
+    assert ["remote process exited" in cause for cause in causes] == [True, True], causes
+
+
+@pytest.mark.end_to_end
 def test_a_cuda_error_that_follows_the_rank_leaves_no_node_in_quarantine(tmp_path):
     launch = run(tmp_path, "--local-nodes=2", "--spares=2", code=1, bad_rank=1)
     assert quarantines(launch) == [(1, False), (1, True)]
