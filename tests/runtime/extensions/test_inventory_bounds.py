@@ -1,13 +1,15 @@
 """An inventory's work is bounded, whatever the script reaches, and what it leaves out is named."""
 
+import random
 import sys
+from types import ModuleType
 
 import pytest
 from test_inventory import named, resumed
 from test_inventory_reuse import start
 from test_unsaved_values import HEAD, defaults, loop, quick_sessions, run
 
-from ftrain.runtime.extensions.checks.restart import resume
+from ftrain.runtime.extensions.checks.restart import generators, resume
 from ftrain.runtime.script import look, modules
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.state.values import walker
@@ -188,3 +190,13 @@ def test_an_inventory_that_took_the_package_for_the_scripts_raises_no_false_alar
         released.setattr(walker, "_readers", {})
         run(source, steps=9)
     assert named(run(source)[2]) == lost
+
+
+def test_the_globals_of_triton_are_not_searched_for_generators(monkeypatch):
+    """torch imports it wherever it is installed, and it has thousands of objects."""
+    for name in ("triton.part", "library.part"):
+        module = ModuleType(name)
+        module.rng = random.Random(0)
+        monkeypatch.setitem(sys.modules, name, module)
+    names = [name for name, _ in generators.find_generators((), ()).values()]
+    assert [name for name in names if name.endswith(".part.rng")] == ["library.part.rng"]

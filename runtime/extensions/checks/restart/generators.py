@@ -44,7 +44,8 @@ _GENERATORS_MAX = 256
 # The globals of these packages are not searched. The packages are large, and training draws from no
 # generator in their globals but the default ones.
 _NOT_SEARCHED = {"ftrain", "torch", "numpy", "scipy", "sympy", "mpmath", "networkx", "pandas"}
-_NOT_SEARCHED |= {"pyarrow", "transformers", "hydra", "omegaconf", *sys.stdlib_module_names}
+_NOT_SEARCHED |= {"pyarrow", "transformers", "triton", "hydra", "omegaconf"}
+_NOT_SEARCHED |= sys.stdlib_module_names
 _STANDARD_HOLDERS = {"cell", "method", "partial", "OrderedDict", "defaultdict", "SimpleNamespace"}
 
 
