@@ -36,6 +36,9 @@ def counted(*arguments, **named):
     return run(*arguments, **named)
 cpp_builder.run_compile_cmd = counted
 dist.init_process_group("gloo")
+if first:  # at its first lookup, a rank without files takes those that rank 0 has by then
+    list(codecache.FxGraphCache.iterate_over_candidates(True, None, "absent"))
+    dist.barrier()
 torch.manual_seed(0)
 ftrain.cached(lambda: torch.zeros(2**20))()
 model = torch.nn.Linear(2100, 2100, bias=False)
