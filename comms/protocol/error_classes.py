@@ -144,7 +144,7 @@ _TRACE = _any_of(
     r"Fatal Python error",
     r"terminate called",
     r"\n\s*frame #\d",
-    r"\n(?:\[rank\d+\]:)?\[[IWEF]\d{4} ",  # torch's next log line
+    r"\n(?:\[rank\d+\]:)?\[[IWEF]\d{3,4} ",  # torch's next log line; it doesn't pad the month
 )
 _ADVICE = re.compile(
     r" (?:Including non-PyTorch|Process \d+ has|Of the allocated|when calling|For more information)"

@@ -230,3 +230,11 @@ def test_the_recorded_aborts_of_both_nccl_backends(version):
     assert classify(fault) is ErrorClass.DEVICE
     assert not is_collective_timeout(fault)
     assert gpu_error_line(fault) == ILLEGAL
+
+
+@pytest.mark.parametrize("date", ["109", "1229"])
+def test_an_aborts_error_ends_before_the_next_log_line_in_any_month(date):
+    log = f"[rank1]:[E{date} 13:42:13.220155252 ProcessGroupNCCL.cpp:720] [TC][rank=1][name=0] "
+    error = f"nccl hit async error: {RESULTS['system'][0]}"
+    stderr = f"{log}Aborting process on rank 1 due to error - {error}\n{log}Waiting 15000ms\n"
+    assert abort_error(stderr) == f"c10::DistBackendError: {error}"
