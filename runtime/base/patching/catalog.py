@@ -359,14 +359,14 @@ COMPILE_CACHES = Feature(
         *_each(f"{_CODECACHE}:", "CppCodeCache._load_library sha256_hash cache_dir"),
         *_each(f"{_CODECACHE}:CppBuilder", ".build .get_target_file_path #_output"),
         "torch._inductor.cpu_vec_isa:VecISA.check_build",
-        "torch._inductor.remote_cache:LocalCacheBackend._get",
+        "torch._inductor.remote_cache:RemoteCacheBackend.get",
         "torch._inductor.runtime.autotune_cache:AutotuneCacheArtifact.encode",
         "torch.compiler._cache:CacheArtifactManager.record_artifact",
     ),
     "a spare compiles anew, and a kill can leave a damaged library in Inductor's cache",
     key="compile_caches",
     changes="Inductor's `CppBuilder.build`, `iterate_over_candidates`, `_load_library`, "
-    "`check_build`, `record_artifact` and `LocalCacheBackend._get`, to copy compiled code. The "
+    "`check_build`, `record_artifact` and `RemoteCacheBackend.get`, to copy compiled code. The "
     "thread `ftrain-compiled-files`",
 )
 SKIP_INIT = Feature(

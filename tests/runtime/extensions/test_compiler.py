@@ -144,7 +144,7 @@ def test_a_spare_tests_no_instruction_set_that_a_warm_cache_had_passed(
 def test_a_restarted_rank_takes_its_own_kernels_from_a_shared_cache(handoff, tmp_path):
     from torch._inductor import codecache
     from torch._inductor.runtime.autotune_cache import AutotuneCache
-    from torch.compiler._cache import CacheArtifactRecorder
+    from torch.compiler._cache import CacheArtifactManager
 
     graphs = codecache.FxGraphCache
 
@@ -155,7 +155,7 @@ def test_a_restarted_rank_takes_its_own_kernels_from_a_shared_cache(handoff, tmp
             tuning = AutotuneCache.create({}, str(tmp_path / directory / "ab/kernel.py"), "")
             if compiles:
                 content = b"K%c." % rank  # the rank, pickled
-                CacheArtifactRecorder("inductor", "fkey").record(content)
+                CacheArtifactManager.record_artifact("inductor", "fkey", content)
                 graphs._write_to_local_cache("fkey", content)
                 config = type("Config", (), {"kwargs": {}, "num_warps": rank, "num_stages": 1})
                 tuning.save(config, 0)

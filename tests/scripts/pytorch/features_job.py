@@ -55,7 +55,7 @@ def break_the_set_up():
 
     assert __import__("colorsys").rgb_to_hls(0, 0, 0) == (0, 0, 0)
     plant("runtime.extensions.fast_restart.compiler.caches:_RankCaches._relative")
-    assert LocalCacheBackend()._get(__file__) == Path(__file__).read_bytes()
+    assert LocalCacheBackend().get(__file__) == Path(__file__).read_bytes()
     plant("launch.worker.start_errors:rank_environment")
     argparse.ArgumentParser("features").print_help()
     plant("runtime.base.notices:_warning_module")

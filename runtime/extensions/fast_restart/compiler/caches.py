@@ -96,14 +96,15 @@ class _RankCaches:
 
     def wrap_torch(self) -> None:
         from torch._inductor.cpu_vec_isa import VecISA
-        from torch._inductor.remote_cache import LocalCacheBackend
+        from torch._inductor.remote_cache import RemoteCacheBackend
         from torch.compiler._cache import CacheArtifactManager
 
         _patches.wrap(self._codecache.GuardedCache, "iterate_over_candidates", self._candidates)
         _patches.wrap(self._codecache.CppCodeCache, "_load_library", self._load_library)
         _patches.wrap(VecISA, "check_build", self._check_instruction_set)
         _patches.wrap(CacheArtifactManager, "record_artifact", self._record)
-        _patches.wrap(LocalCacheBackend, "_get", self._read_autotuned)
+        # This is also the base of the backend for local files, whose own name differs by version.
+        _patches.wrap(RemoteCacheBackend, "get", self._read_autotuned)
 
     def _candidates(
         self, original: Any, cache: Any, local: bool, remote: Any, key: str
