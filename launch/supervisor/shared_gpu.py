@@ -21,8 +21,9 @@ def with_shared_gpu(config: FtrainConfig) -> FtrainConfig:
 
 def sharing_notes(settings: LaunchConfig) -> list[str]:
     """The line that a launch with a shared GPU begins with."""
-    if not settings.share_gpu or not (device := shared_device()):
+    if not settings.share_gpu or not _visible_gpus():
         return []
+    device = shared_device()
     return [
         f"the ranks on this host share GPU {device} and take turns on it, so no rank is judged slow"
     ]

@@ -22,3 +22,8 @@ def test_only_local_nodes_share_a_single_gpu(monkeypatch, visible, overrides, sh
     settings = with_shared_gpu(resolve([overrides])).launch
     assert settings.share_gpu == shares
     assert ["share GPU 0" in note for note in sharing_notes(settings)] == [True] * shares
+
+
+def test_without_a_gpu_a_launch_does_not_claim_to_share_one(monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert sharing_notes(resolve(["launch.share_gpu=true"]).launch) == []

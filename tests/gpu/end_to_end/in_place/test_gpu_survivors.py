@@ -45,12 +45,13 @@ def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled)
     assert_undisturbed(launch, 2, **options)
 
 
+@pytest.mark.skipif(NEWEST_NCCL != "nccl2", reason="needs torch 2.14")
 def test_only_a_group_that_the_script_splits_itself_is_an_obstacle():
     gpu = torch.device("cuda", 0)
     with Patches(IN_PLACE) as patches:
         groups = Groups(patches, alone=False)
         dist.init_process_group(
-            NEWEST_NCCL, store=dist.HashStore(), rank=0, world_size=1, device_id=gpu
+            "nccl2", store=dist.HashStore(), rank=0, world_size=1, device_id=gpu
         )
         try:
             assert dist.new_group().bound_device_id == dist.group.WORLD.bound_device_id == gpu
