@@ -12,7 +12,6 @@ from torch.distributed.fsdp import fully_shard
 
 import ftrain
 
-EAGER_STEPS = 3  # of each process, before it captures its graph
 # The emulator can't run Inductor's kernels. These backends trace and record without them.
 INDUCTOR = {"backend": "aot_eager"} if EMULATED else {}
 REDUCE_OVERHEAD = {"backend": "cudagraphs"} if EMULATED else {"mode": "reduce-overhead"}
@@ -40,55 +39,60 @@ def inductor(model):
         layer.compile(**INDUCTOR)
         fully_shard(layer)
     optimizer = torch.optim.AdamW(fully_shard(model).parameters(), 0.01, fused=True)
-    return optimizer, usual_step(model, optimizer)
+    return optimizer, lambda: usual_step(model, optimizer)
 
 
 def reduce_overhead(model):
     """torch records graphs in a process's first steps, while ftrain's threads use the GPU."""
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
-    return optimizer, usual_step(torch.compile(model, **REDUCE_OVERHEAD), optimizer)
+    return optimizer, lambda: usual_step(torch.compile(model, **REDUCE_OVERHEAD), optimizer)
 
 
 def whole_step(model):
     """One graph has dropout, the all-reduce and the update, so a replay calls no hook."""
     optimizer = torch.optim.AdamW(model.parameters(), 0.01, capturable=True)
-    graph, inputs, losses = torch.cuda.CUDAGraph(), torch.zeros(6, 8, device=GPU), []
-    stream = torch.cuda.Stream()
+    inputs, loss = torch.ones(6, 8, device=GPU), torch.zeros((), device=GPU)
 
     def update():
         optimizer.zero_grad()
-        loss = F.mse_loss(model(inputs), inputs.roll(1, 1))
-        loss.backward()
+        found = F.mse_loss(model(inputs), inputs.roll(1, 1))
+        found.backward()
         for parameter in model.parameters():
             dist.all_reduce(parameter.grad)
         optimizer.step()
-        return loss.detach()
+        loss.copy_(found.detach())
 
-    def train(x):
-        inputs.copy_(x)
-        if len(losses) <= EAGER_STEPS:
-            capture = torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local")
-            stream.wait_stream(torch.cuda.current_stream())
-            with capture if len(losses) == EAGER_STEPS else torch.cuda.stream(stream):
-                losses.append(update())
-            torch.cuda.current_stream().wait_stream(stream)
-        if len(losses) > EAGER_STEPS:
+    stream = torch.cuda.Stream()
+    stream.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(stream):  # torch needs a warm-up
+        update()
+    torch.cuda.current_stream().wait_stream(stream)
+
+    def capture():
+        graph = torch.cuda.CUDAGraph()
+        with torch.cuda.graph(graph, stream=stream, capture_error_mode="thread_local"):
+            update()
+
+        def train(x):
+            inputs.copy_(x)
             graph.replay()
-        return losses[-1]
+            return loss
 
-    return optimizer, train
+        return train
+
+    return optimizer, capture
 
 
 def run(case):
     torch.manual_seed(0)
     torch.cuda.manual_seed(RANK)
     model = nn.Sequential(block(), block()).to(GPU)
-    optimizer, train = globals()[case](model)
+    optimizer, make_step = globals()[case](model)
     steps = range(STEPS)
     if WITH_FTRAIN:
         session = ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS)
         steps = (step for step, _ in session.steps())
-    probe = Probe(case)
+    probe, train = Probe(case), make_step()  # a graph is captured after the Session is made
     for step in steps:
         probe.in_step(step)
         loss = train(batch_of(step, 6, 8))

@@ -41,7 +41,10 @@ def test_survivors_end_with_the_undisturbed_weights(tmp_path, backend, compiled)
     ):
         assert launch.wait(400) == 0
         assert [one["new_ranks"] for one in incidents(launch)] == replaced[: len(faults)]
-    assert from_warm_spares(launch, 2)[faults[5]["rank"]][1] == 0
+    if torch.__version__ < "2.12":  # its native code never frees what DTensor's foreach ops made
+        assert "can't warm up, because a library keeps its device mesh" in launch.shown
+    else:
+        assert from_warm_spares(launch, 2)[faults[5]["rank"]][1] == 0
     assert_undisturbed(launch, 2, **options)
 
 

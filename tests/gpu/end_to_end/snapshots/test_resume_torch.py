@@ -93,6 +93,7 @@ def test_a_checkpoint_of_fsdp2_resumes_with_tensor_parallelism(tmp_path, plain, 
 
 
 @pytest.mark.end_to_end
+@pytest.mark.needs("pyarrow")
 def test_a_direct_upload_resumes_on_a_new_machine_with_another_layout(tmp_path, plain):
     tokens = "spot=other", f"checkpoint.remote={(tmp_path / 'bucket').as_uri()}"
     crash(tmp_path / "old", SCRIPT, "fsdp_without_dropout", tokens=tokens)
