@@ -23,6 +23,10 @@ _SAME_GPU = re.compile(r"Duplicate GPU detected|Multiple Ranks are using the sam
 # each name their own GPU.
 _TWO_GPUS = re.compile(r"cuda:\d+[^;]*cuda:\d+")
 _SAME_GPU_ADVICE = "; give each rank a GPU of its own or, for a test, add --share-gpu"
+_FEW_GPUS_ADVICE = (
+    "; if the host has fewer GPUs than ranks, lower --nproc-per-node or, for a test, "
+    "add --share-gpu"
+)
 _LOCAL_NODES_ADVICE = (
     "; with --local-nodes all nodes see the same GPUs, so add --share-gpu, or let the script call "
     "torch.cuda.set_device(RANK % torch.cuda.device_count()), "
@@ -138,4 +142,6 @@ def _gpu_advice(job: JobSpec, reason: str) -> str:
         return "; --share-gpu needs each rank to keep its NCCL_HOSTID" if same_gpu else ""
     if settings.local_nodes > 1 and (same_gpu or _TWO_GPUS.search(reason)):
         return _LOCAL_NODES_ADVICE
+    if settings.nproc_per_node > 1 and "invalid device ordinal" in reason:
+        return _FEW_GPUS_ADVICE
     return _SAME_GPU_ADVICE if same_gpu else ""

@@ -243,8 +243,8 @@ class _LaunchParser:
         option(
             "--share-gpu",
             action="store_true",
-            help="all ranks of a host use its first GPU, for tests; --local-nodes implies it on a"
-            " host with one GPU",
+            help="all ranks of a host use its first GPU, for tests; local nodes with one rank"
+            " each imply it on a host with one GPU",
         )
         option("--node-rank", metavar="K", help="this host's node rank (default: assigned)")
         option("--run-id", metavar="ID", help="name of the run; must stay the same to resume")

@@ -12,9 +12,14 @@ from ftrain.launch.common.cluster.hardware import load_nvml
 
 
 def with_shared_gpu(config: FtrainConfig) -> FtrainConfig:
-    """Local nodes are a rehearsal, so they share the GPU of a host that has only one."""
+    """Local nodes are a rehearsal, so they share the GPU of a host that has only one.
+
+    Nodes with several ranks do so only on request.  Their ``LOCAL_RANK`` would change, also in a
+    script that trains on the CPU.
+    """
     launch = config.launch
-    if launch.share_gpu or launch.local_nodes < 2 or _visible_gpus() != 1:
+    is_drill = launch.local_nodes > 1 and launch.nproc_per_node == 1
+    if launch.share_gpu or not is_drill or _visible_gpus() != 1:
         return config
     return replace(config, launch=replace(launch, share_gpu=True))
 
@@ -24,8 +29,10 @@ def sharing_notes(settings: LaunchConfig) -> list[str]:
     if not settings.share_gpu or not _visible_gpus():
         return []
     device = shared_device()
+    local_rank = "; each has LOCAL_RANK=0" if settings.nproc_per_node > 1 else ""
     return [
-        f"the ranks on this host share GPU {device} and take turns on it, so no rank is judged slow"
+        f"the ranks on this host share GPU {device} and take turns on it, "
+        f"so no rank is judged slow{local_rank}"
     ]
 
 

@@ -12,6 +12,7 @@ from ftrain.launch.supervisor.shared_gpu import sharing_notes, with_shared_gpu
         ("0", "launch.local_nodes=2", True),
         ("0", "launch.nproc_per_node=2", False),  # a real job, whose other GPU is missing
         ("0", "launch.nnodes=2", False),
+        ("0", "launch.local_nodes=2 launch.nproc_per_node=2", False),  # LOCAL_RANK would change
         ("", "launch.local_nodes=2", False),
         ("-1", "launch.local_nodes=2", False),
         pytest.param("0,1", "launch.local_nodes=2", False, marks=pytest.mark.gpus(2, shared=False)),
@@ -19,7 +20,7 @@ from ftrain.launch.supervisor.shared_gpu import sharing_notes, with_shared_gpu
 )
 def test_only_local_nodes_share_a_single_gpu(monkeypatch, visible, overrides, shares):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    settings = with_shared_gpu(resolve([overrides])).launch
+    settings = with_shared_gpu(resolve(overrides.split())).launch
     assert settings.share_gpu == shares
     assert ["share GPU 0" in note for note in sharing_notes(settings)] == [True] * shares
 

@@ -97,6 +97,18 @@ def test_local_nodes_on_the_wrong_gpus_get_advice(error, local_nodes, advised):
 
 
 @pytest.mark.parametrize(
+    ("ranks", "share_gpu", "advised"), [(2, False, True), (1, False, False), (2, True, False)]
+)
+def test_more_ranks_than_gpus_get_advice(ranks, share_gpu, advised):
+    config = FtrainConfig(launch=LaunchConfig(nproc_per_node=ranks, share_gpu=share_gpu))
+    end = EndJob(1, "rank 0 (node 0) raised CUDA error: invalid device ordinal")
+    line = last_line(
+        SimpleNamespace(config=config), end, launch_of([0]), saved=False, paused=False, unsound=""
+    )
+    assert line.endswith("for a test, add --share-gpu") == advised
+
+
+@pytest.mark.parametrize(
     ("share_gpu", "advice"), [(False, "for a test, add --share-gpu"), (True, "its NCCL_HOSTID")]
 )
 @pytest.mark.parametrize(
