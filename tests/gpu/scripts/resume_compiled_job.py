@@ -51,7 +51,7 @@ def reduce_overhead(model):
 def whole_step(model):
     """One graph has dropout, the all-reduce and the update, so a replay calls no hook."""
     optimizer = torch.optim.AdamW(model.parameters(), 0.01, capturable=True)
-    inputs, loss = torch.ones(6, 8, device=GPU), torch.zeros((), device=GPU)
+    inputs, loss = torch.zeros(6, 8, device=GPU), torch.zeros((), device=GPU)
 
     def update():
         optimizer.zero_grad()
@@ -67,6 +67,7 @@ def whole_step(model):
     with torch.cuda.stream(stream):  # torch needs a warm-up
         update()
     torch.cuda.current_stream().wait_stream(stream)
+    loss.zero_()
 
     def capture():
         graph = torch.cuda.CUDAGraph()
@@ -76,7 +77,10 @@ def whole_step(model):
         def train(x):
             inputs.copy_(x)
             graph.replay()
-            return loss
+            found = loss.clone()
+            inputs.zero_()  # or the restart check takes them for state that was lost
+            loss.zero_()
+            return found
 
         return train
 
