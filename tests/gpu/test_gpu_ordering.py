@@ -16,7 +16,7 @@ from ftrain.checkpoint.capture.gpu_streams import GpuStreams
 from ftrain.comms.errors import CorruptionError
 from ftrain.runtime.step.restore import restoration as restore
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(device.__file__).resolve().parents[1]  # also if ftrain is installed as a copy
 # These use events to measure or to check, and no saved or restored value depends on them.
 NOT_CAPTURE = (
     "runtime/extensions/checks/restart/",
