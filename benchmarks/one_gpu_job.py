@@ -126,6 +126,8 @@ class Checkpoints:
         kind = AsyncCheckpointerType.PROCESS if shared else AsyncCheckpointerType.THREAD
         if self._stager is None:
             self._stager = DefaultStager(StagingOptions(use_shared_memory=shared))
+            if torch.__version__ < "2.12":  # it drops its buffers after a save, and the next fails
+                self._stager._state_dict_stager.close = lambda: None
         response = dcp.async_save(
             self._state(),
             storage_writer=dcp.FileSystemWriter(self._folder / "dcp" / str(step), thread_count=8),

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import gpu_controls
 import pytest
-import torch
 from launching import SHARE_GPU
 from locations import GPU_SCRIPTS
 
@@ -17,7 +16,6 @@ from ftrain.runtime.base.patching import catalog
 JOB = str(Path(__file__).parents[1] / "runtime/extensions/recorder_job.py")
 
 
-@pytest.mark.skipif(torch.__version__ < "2.13", reason="an optional feature is off before 2.13")
 def test_torch_has_every_private_interface_that_ftrain_uses():
     assert not any(catalog.survey(["torch"]).values())
 
