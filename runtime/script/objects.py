@@ -35,9 +35,15 @@ _KEY_LENGTH_MAX = 4096
 
 
 class Identity:
-    """Identifies an object without keeping it alive.  Two are equal if their object is the same."""
+    """Identifies an object without keeping it alive.  Two are equal if their object is the same.
+
+    Raises TypeError for an object that has no usable weak references.
+    """
 
     def __init__(self, value: object) -> None:
+        # torch 2.11 frees these without clearing their weak references, which crashes the process.
+        if issubclass(type(value), torch.Stream | torch.Event):
+            raise TypeError("a weak reference to a stream or an event is not safe")
         self._reference = weakref.ref(value)
 
     def __eq__(self, other: object) -> bool:

@@ -1,5 +1,7 @@
 """Looking for unsaved values, and saving kept ones, never waits for the GPU."""
 
+import weakref
+
 import gpu_controls
 import pytest
 import torch
@@ -40,6 +42,22 @@ def test_gpu_values_are_named_and_kept_without_a_synchronization(tmp_path, monke
             total += hidden
     assert "may change the results: hidden, generator\n" in capsys.readouterr().err
     assert set(waits) == {0}
+
+
+def test_the_scripts_streams_and_events_get_no_weak_references(tmp_path, monkeypatch):
+    """With torch 2.11, a weak reference that outlives one of them crashes the process."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(session_module, "_current", None)
+    model = torch.nn.Linear(4, 4).cuda()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    stream, event, counts = torch.cuda.current_stream(), torch.cuda.Event(), []
+    with ftrain.Session(model=model, optimizer=optimizer, total_steps=6) as session:
+        for _ in session.steps():
+            counts += map(weakref.getweakrefcount, (stream, event))
+            model(torch.ones(4, device="cuda")).sum().backward()
+            optimizer.step()
+            stream.record_event(event)
+    assert set(counts) == {0}
 
 
 class Router(torch.nn.Module):
