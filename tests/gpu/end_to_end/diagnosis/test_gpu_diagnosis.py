@@ -24,6 +24,10 @@ IMPATIENT = "detection.hang_s=3", "detection.user_warn_s=4"
 LARGE_RECORDER = {"TORCH_FR_BUFFER_SIZE": "1048576"}
 # Sequence numbers don't show a collective's kind, nor a call that has yet to reach the backend.
 WITH_NAMES = "sampled" if torch.__version__ >= "2.16" else "always"
+NEEDS_HOOKS = pytest.mark.skipif(
+    not hasattr(torch.distributed.ProcessGroup, "register_pre_hook"),
+    reason="the script delays a collective with a process group's hook",
+)
 TIMEOUT_S = 280
 CLOCK = 0.8  # a real GPU's sleep may be this much shorter than asked for
 
@@ -90,6 +94,7 @@ def test_most_steps_of_ddp_and_fsdp2_call_no_ftrain_function_for_a_collective(tm
 
 
 @pytest.mark.end_to_end
+@NEEDS_HOOKS
 def test_only_the_first_gather_gets_time_to_connect(tmp_path):
     options = {"steps": 20, "slow_gathers_at": [13, 16], "log_from": 0}
     tokens = "--nproc-per-node=2", "detection.hang_s=3", "detection.hang_steps=1"
@@ -100,6 +105,7 @@ def test_only_the_first_gather_gets_time_to_connect(tmp_path):
 
 @pytest.mark.end_to_end
 @pytest.mark.parametrize("recording", sorted({WITH_NAMES, "always"}))
+@NEEDS_HOOKS
 def test_a_collective_between_hosts_gets_nccls_retry_time(tmp_path, recording):
     """On one host, the second gather ends the ranks.  Only the script names NCCL's setting."""
     options = {"steps": 20, "slow_gathers_at": [13, 16], "log_from": 0}

@@ -1,9 +1,11 @@
 """On a GPU too, a rank under a preset differs from one under torchrun by what patches.md lists."""
 
 import pytest
+import torch
 from preset_inventories import check, under_preset, under_torchrun
 
-pytestmark = [pytest.mark.end_to_end, pytest.mark.gpus(2)]
+pytestmark = [pytest.mark.end_to_end, pytest.mark.gpus(2, shared=False)]
+pytestmark += [pytest.mark.skipif(torch.__version__ < "2.16", reason="the list is for torch 2.16")]
 
 
 @pytest.fixture(scope="module")

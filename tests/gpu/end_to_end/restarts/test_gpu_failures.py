@@ -8,6 +8,7 @@ import time
 from contextlib import closing
 
 import pytest
+import torch
 from gpu_controls import EMULATED
 from gpu_health import set_health
 from launching import launched
@@ -114,6 +115,7 @@ def test_a_rank_with_logged_tensors_and_buffers_does_not_abort_after_a_cuda_erro
 
 @pytest.mark.end_to_end
 @pytest.mark.emulated_only
+@pytest.mark.gpus(2, shared=False)
 def test_a_node_whose_gpu_needs_a_reset_is_replaced_at_its_first_failure(tmp_path, plain):
     """The spare gets the same GPU, as local nodes share them.  With no spare left it trains on."""
     set_health(3, lost=True)  # not the job's
@@ -141,6 +143,7 @@ def test_a_node_whose_gpu_needs_a_reset_is_replaced_at_its_first_failure(tmp_pat
 
 @pytest.mark.end_to_end
 @pytest.mark.emulated_only
+@pytest.mark.gpus(2, shared=False)
 def test_a_lost_gpu_without_a_spare_costs_a_new_launch(tmp_path, plain, monkeypatch):
     for gpu in (0, 1):
         set_health(gpu, fabric=[3, 171, 7])
@@ -191,6 +194,7 @@ def test_a_node_whose_network_card_fails_is_replaced(tmp_path, plain):
 
 @pytest.mark.end_to_end
 @pytest.mark.emulated_only
+@pytest.mark.skipif(torch.__version__ < "2.15", reason="needs the newer NCCL backend")
 def test_a_wait_that_fails_for_a_peer_counts_against_no_node(tmp_path, plain):
     launch = run(tmp_path, "--local-nodes=2", "--spares=1", failures=["peer in wait"] * 2)
     assert weights(tmp_path) == plain
@@ -208,6 +212,7 @@ def test_a_cuda_error_that_follows_the_rank_leaves_no_node_in_quarantine(tmp_pat
 
 @pytest.mark.end_to_end
 @pytest.mark.emulated_only
+@pytest.mark.gpus(2, shared=False)
 @pytest.mark.parametrize("case", ["container", "overdue"])
 def test_new_ranks_wait_for_the_old_ones_memory(tmp_path, monkeypatch, plain, case):
     """Without the wait, the first restart would run out of memory."""
