@@ -62,7 +62,7 @@ Copying:
 - ``slots.py``: the interface to the owner of the snapshot memory.
 - ``copying.py``: works out once which bytes are copied where.
 - ``chunk_copier.py``: copies tensors into a slot's chunks, and hashes them.
-- ``gpu_streams.py``: copies from GPUs in separate streams, which let the script's copies pass.
+- ``gpu_streams.py``: copies from GPUs in separate streams, without holding up the script's.
 - ``workers.py``: threads that share the copying and hashing.
 - ``late_tree.py``: non-sharded state that is not packed yet, or still comes from the GPU.
 - ``live_parts.py``: reads live tensors, to write a checkpoint without a snapshot.

@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 
 from ftrain.comms.job import JobSpec
+from ftrain.comms.protocol.error_classes import is_missing_gpu
 from ftrain.comms.protocol.messages import CTRL_C, RankFailure
 from ftrain.launch.common.run_files.earlier_run import new_run_advice
 from ftrain.launch.common.run_files.rank_logs import rank_log_directory
@@ -142,6 +143,6 @@ def _gpu_advice(job: JobSpec, reason: str) -> str:
         return "; --share-gpu needs each rank to keep its NCCL_HOSTID" if same_gpu else ""
     if settings.local_nodes > 1 and (same_gpu or _TWO_GPUS.search(reason)):
         return _LOCAL_NODES_ADVICE
-    if settings.nproc_per_node > 1 and "invalid device ordinal" in reason:
+    if settings.nproc_per_node > 1 and is_missing_gpu(reason):
         return _FEW_GPUS_ADVICE
     return _SAME_GPU_ADVICE if same_gpu else ""
