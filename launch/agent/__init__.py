@@ -43,6 +43,7 @@ Stopping ranks:
 
 - ``gpu_memory.py``, ``nvml.py``: wait until dead ranks' GPU memory is free.
 - ``slow_exits.py``: reports the progress of slow exits, and when the snapshots are final.
+- ``finalizers.py``: limits the time of a rank's native finalizers, and forgives their crash.
 - ``rank_helpers.py``: decides which of a dead rank's processes get time to flush.
 
 The fork server and the snapshot manager:

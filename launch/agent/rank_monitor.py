@@ -150,6 +150,8 @@ class RankMonitor:
         found = []
         for verdict in observer.poll(now_ns):
             rank = group.of(verdict.rank)
+            if rank.alive and rank.finalizing:  # its threads have ended, and it has its own limit
+                continue
             if verdict.action != RESTART:
                 where = f"rank {rank.rank} (node {self._node})"
                 text = f"{where}: {verdict.evidence}. Its stack is in its log"

@@ -25,6 +25,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.timers import sleep_aligned
 from ftrain.comms.transport.local import close_all
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
+from ftrain.launch.agent.finalizers import Finalizers
 from ftrain.launch.agent.fork_server_client import ForkServerClient
 from ftrain.launch.agent.gpu_memory import GpuMemory, open_gpu_memory
 from ftrain.launch.agent.group_stores import GroupStores
@@ -161,6 +162,9 @@ class RankRunner:
             job.config.detection.stop_timeout_s,
             forking=lambda: self.fork_server.forking,
             notify=self._notify,
+        )
+        self._finalizers = Finalizers(
+            job.config.detection.stop_timeout_s, reaper.kill, partial(self._notify, "warning")
         )
         self._failed_ns = 0  # when the first failure of the epoch was noticed
         self._stopped_ns = 0
@@ -538,6 +542,7 @@ class RankRunner:
         self._driver.pump()
 
     def _rank_ended(self, group: RankGroup, rank: LocalRank, status: int) -> None:
+        status = self._finalizers.ended(rank, status)
         rank.status = status = 0 if group.terminated else status  # any exit is the requested one
         if self._manager is not None:
             self._manager.rank_died(group.epoch, rank.rank)
@@ -567,11 +572,15 @@ class RankRunner:
         Otherwise its peers' hang would be taken as the cause, or the end of the job would wait.
         """
         for rank in group.ranks:
+            if rank.alive and rank.finalizing:
+                self._finalizers.poll(rank)
             if not rank.alive or rank.diagnosed or rank.done or group.terminated or self._killing:
                 continue
             # In this order.  /proc also shows a status of 0 if it hides the real one.
             succeeds = rank.succeeded and exits_by_itself(rank.pid)
-            before, rank.pending_status = rank.pending_status, pending_status(rank.pid)
+            if self._finalizers.forgives(rank, status := pending_status(rank.pid)):
+                continue
+            before, rank.pending_status = rank.pending_status, status
             fails = bool(before and rank.pending_status)
             rank.exits_well = succeeds and not rank.pending_status
             if self._manager is not None and (fails or rank.exits_well):

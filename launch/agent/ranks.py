@@ -99,6 +99,11 @@ class LocalRank:
         return self.status == 0 or 0 < self.pid == self.page[Word.SUCCEEDED_PID]
 
     @property
+    def finalizing(self) -> bool:
+        """Whether its script and exit handlers have ended well, and only finalizers are left."""
+        return 0 < self.pid == self.page[Word.FINALIZING_PID]
+
+    @property
     def aborted(self) -> bool:
         """Whether it ends with SIGABRT."""
         status = self.status or self.pending_status

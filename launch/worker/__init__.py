@@ -33,4 +33,5 @@ In a rank:
 - ``debugger.py``: gives pdb the launch's terminal.
 - ``update_probe.py``: a rank's part of the conformance test for adapters.
 - ``shutdown.py``: ends a rank as Python ends a script.
+- ``finalization.py``: finalizes the interpreter after a script that has ended well.
 """

@@ -43,6 +43,7 @@ from ftrain.comms.host.source_files import FileStamp
 from ftrain.comms.monitoring.telemetry import STACK_SIGNAL, TelemetryPage, Word
 from ftrain.comms.transport.local import LocalSocket, from_descriptor
 from ftrain.launch.worker import rank_main
+from ftrain.launch.worker.finalization import keep_loaded_packages
 from ftrain.launch.worker.import_checks import thread_count
 from ftrain.launch.worker.messages import (
     FDS_PER_RANK,
@@ -201,7 +202,9 @@ class ForkServer:
             sys.path.insert(0, os.path.dirname(os.path.realpath(order.argv[0])))
             self._script = ScriptCache(order.argv[0])
         gc.disable()  # it would look at all modules again and again: a quarter of the time
-        problems = import_all((*PRELOADED, *order.extensions), required=False)
+        problems = import_all(PRELOADED, required=False)
+        keep_loaded_packages()
+        problems += import_all(order.extensions, required=False)
         problems += import_all(order.modules, required=True)
         if not order.module:
             directory = sys.path.pop(0)

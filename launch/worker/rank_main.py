@@ -1,8 +1,8 @@
 """Run a user's script in a forked rank as ``python script.py`` or ``python -m module`` would.
 
 What differs from the real thing: the interpreter is warm, an uncaught exception is described in a
-file for the agent instead of on the terminal (which shows it once for all ranks), and the process
-ends by ``os._exit`` after everything that Python runs at exit.
+file for the agent instead of on the terminal (which shows it once for all ranks), and a rank that
+has failed does not finalize its interpreter.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ _CUDA_ERROR_EXIT_S = 2.0  # below the shortest hang timeout
 
 def run(program: Program, error_file: str) -> NoReturn:
     """Run the program as ``__main__`` and end the process with its exit code."""
-    local_rank = variable("LOCAL_RANK")
+    local_rank, rank_pid = variable("LOCAL_RANK"), os.getpid()
     argv = tuple(word.replace(LOCAL_RANK, local_rank) for word in program.argv)
     program = replace(program, argv=argv)
     record_errors()
@@ -113,7 +113,12 @@ def run(program: Program, error_file: str) -> NoReturn:
     if context is not None and context.config.launch.preload:
         gc.unfreeze()  # so that the files which those modules opened are found
     show_caught_usage()
-    exit_process(code)
+
+    def on_finalize() -> None:
+        if os.getpid() == rank_pid:
+            page[Word.FINALIZING_PID] = rank_pid
+
+    exit_process(code, on_finalize)
 
 
 def _resume_arguments(context: RankContext, link: AgentLink) -> tuple[str, ...]:

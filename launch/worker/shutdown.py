@@ -1,7 +1,6 @@
 """Ends a forked rank the way the interpreter ends a script, as far as the script can tell.
 
-The interpreter itself is not finalized: that would delay every restart, and the threads of a
-process group that is still open can abort the process during it.
+After a failure the interpreter itself is not finalized, because that would delay the restart.
 """
 
 from __future__ import annotations
@@ -17,16 +16,21 @@ import sysconfig
 import threading
 import types
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
+
+from ftrain.launch.worker.finalization import finalize
 
 _FILE_MODULES = ("shelve", "dbm.dumb", "tempfile", "wave")  # own a file, but have no write()
 _OWNER_DEPTH = 3  # references from an owner to its file: its __dict__, a container, the file
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 
 
-def exit_process(code: int) -> NoReturn:
-    """Join threads, run ``atexit`` handlers, close the script's files and exit with ``code``."""
+def exit_process(code: int, on_finalize: Callable[[], None] = lambda: None) -> NoReturn:
+    """Join threads, run ``atexit`` handlers, close the script's files and exit with ``code``.
+
+    With code 0, ``on_finalize`` is called after those, and then the interpreter is finalized.
+    """
     with contextlib.suppress(Exception):  # a user's exit hook may raise anything
         threading._shutdown()  # type: ignore[attr-defined]
     with contextlib.suppress(Exception):
@@ -37,6 +41,10 @@ def exit_process(code: int) -> NoReturn:
     _close_files()
     flush_standard_streams()
     ctypes.CDLL(None).fflush(None)
+    if code == 0:
+        on_finalize()
+        with contextlib.suppress(Exception):  # the script may have replaced what this needs
+            finalize()
     os._exit(code)
 
 
@@ -57,7 +65,8 @@ def _close_files() -> None:
     for one in sorted(found, key=lambda one: isinstance(one, io.IOBase)):
         try:
             if not isinstance(one, io.IOBase):
-                one.__del__()
+                # Unlike a direct call, this keeps Python from calling __del__ again.
+                ctypes.pythonapi.PyObject_CallFinalizer(ctypes.py_object(one))
             elif _is_open_output(one):
                 one.flush() if _is_standard(one) else one.close()
         except Exception as error:  # Python also keeps the exit code
@@ -69,7 +78,7 @@ def _close_files() -> None:
 def _may_hold_output(kind: type) -> bool:
     """Streams, libraries' file writers, and the script's own classes with a ``__del__``.
 
-    Other finalizers of libraries may wait for threads or peers, and are left out.
+    Other finalizers of libraries may wait for threads or peers, and are left to the interpreter.
     """
     method = next((vars(c)["__del__"] for c in kind.__mro__ if "__del__" in vars(c)), None)
     if method is None:

@@ -65,4 +65,4 @@ register_optimizer_step_post_hook(_record)
 if __name__ == "__main__":
     _directory = Path(sys.argv[1])
     _run(sys.argv[2:])
-    exit_process(0)  # as a launched rank: gloo's threads may abort an interpreter that finalizes
+    exit_process(0)  # as a launched rank: gloo's threads may abort Python's own exit

@@ -104,6 +104,7 @@ SCRIPT_HOMES = {"dis": "bytecode.py", "linecache": "source.py", "ast.parse": "so
 
 # (rule, path) -> why it is let off.
 LET_OFF: dict[tuple[str, str], str] = {
+    ("patching", "launch/worker/finalization.py"): "drops the standard streams, as Python does",
     ("patching", "launch/worker/import_checks.py"): "corrects a rank that a preloaded module read",
     (
         "patching",

@@ -151,7 +151,18 @@ def main(path, base, modules):
         command = _take_over(message, set_by_imports)
         sys.path += [entry for entry in from_pth_files if entry not in sys.path]
     _command_pid = os.getpid()
+    if "ftrain.launch.worker.fork_server" in command:
+        _skip_destructors()  # of the stored libraries: a rank's own are newer, and run first
     _run(command)
+
+
+def _skip_destructors():
+    """End the process in place of the C exit handlers and C++ destructors registered so far."""
+    import ctypes
+
+    libc = ctypes.PyDLL(None)
+    libc.on_exit(libc._exit, None)
+    libc["__cxa_atexit"](libc.fflush, None, None)
 
 
 def _skip_teardown(switch):
@@ -169,9 +180,8 @@ def _skip_teardown(switch):
     if torch.cuda.is_initialized() and "ftrain.runtime.session" in sys.modules:
         return
     gc.collect()  # while finalizers can still import
+    _skip_destructors()
     libc = ctypes.PyDLL(None)
-    libc.on_exit(libc._exit, None)  # instead of C++ destructors
-    libc["__cxa_atexit"](libc.fflush, None, None)
     # Once Python has finished, triton's nanobind would list what was not taken apart as leaks.
     libc.Py_AtExit(switch.close_stderr)
     sys.setswitchinterval(60)  # nor may a daemon thread import from here on

@@ -38,6 +38,11 @@ def is_dumping_core(pid: int) -> bool:
     return bool(keyed_numbers(Path(f"/proc/{pid}/status"))["CoreDumping"])
 
 
+def written_bytes(pid: int) -> int:
+    """What the process has written to files and pipes so far; 0 if that is not known."""
+    return keyed_numbers(Path(f"/proc/{pid}/io"))["wchar"]
+
+
 def all_children(parent: int) -> list[int]:
     """The children of a process, including those whose main thread has already exited."""
     with suppress(OSError):
@@ -95,7 +100,7 @@ def _work(pid: int) -> tuple[int, int]:
         ticks = sum(map(int, stat_fields(pid)[11:13]))  # of all threads
     except OSError:
         ticks = 0
-    return keyed_numbers(Path(f"/proc/{pid}/io"))["wchar"], ticks
+    return written_bytes(pid), ticks
 
 
 def _is_runnable(pid: int) -> bool:

@@ -75,6 +75,62 @@ def test_the_scripts_finalizers_run_and_a_failed_flush_is_reported(run, tmp_path
     assert rank.err.count("closing '/dev/full' at exit failed") == 1
 
 
+NATIVE = """
+import ctypes, os, sys, threading, time, torch
+os.chdir(os.environ["OUT"])
+def archive(name):  # only its destructor writes the archive's index
+    writer = torch._C.PyTorchFileWriter(name)
+    writer.write_record("in", b"e", 1)
+    return writer
+class Callback:
+    writer = None
+in_global, callback, cycle = archive("global"), Callback(), [archive("cycle")]
+callback.writer = archive("held")
+cycle.append(cycle)
+__import__("unittest").writer = archive("in_preloaded_module")
+libc = ctypes.CDLL(None)
+libc.strdup.restype = ctypes.c_void_p
+libc["__cxa_atexit"](libc.puts, ctypes.c_void_p(libc.strdup(b"C handler")), None)
+libc["__cxa_atexit"](libc.perror, ctypes.c_void_p(libc.strdup(b"C error")), None)
+"""
+HELD = """
+def hold(callback): time.sleep(600)
+threading.Thread(target=hold, args=[callback], daemon=True).start()
+"""
+ARCHIVES = {"global", "cycle", "held", "in_preloaded_module"}
+
+
+def whole_archives(folder):
+    return {name for name in ARCHIVES if zipfile.is_zipfile(folder / name)}
+
+
+@pytest.mark.parametrize("end", ["", "sys.exit(0)", HELD], ids=["returns", "exits", "held"])
+def test_native_finalizers_run_once_after_a_script_that_ends_well(run, tmp_path, end):
+    rank = run(NATIVE + end, tmp_path, OUT=str(tmp_path))
+    assert (rank.wait(), rank.out) == (0, "C handler\n")
+    assert [line.partition(":")[0] for line in rank.err.splitlines()] == ["C error"]
+    assert whole_archives(tmp_path) == ARCHIVES
+
+
+@pytest.mark.parametrize("end", ["sys.exit(1)", "1 / 0"])
+def test_a_failed_rank_runs_no_native_finalizers(run, tmp_path, end):
+    rank = run(NATIVE + end, tmp_path, OUT=str(tmp_path))
+    assert (rank.wait(), rank.out, whole_archives(tmp_path)) == (1, "", set())
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        "sys.stdout = io.TextIOWrapper(sys.stdout.detach()); print('a')",
+        "print('a'); sys.stdout = open('/dev/null', 'w')",
+        "print('a'); sys.stdout = type('Tee', (), {'flush': open('/dev/null', 'w').flush})()",
+    ],
+)
+def test_a_replaced_stdout_does_not_fail_the_exit(run, tmp_path, wrap):
+    rank = run(f"import io, sys; {wrap}", tmp_path)
+    assert (rank.wait(), rank.out, rank.err) == (0, "a\n", "")
+
+
 def test_an_error_that_ftrain_cannot_describe_is_in_the_log(run, tmp_path):
     script = """
 import io, sys, traceback

@@ -29,7 +29,7 @@ def lower_descriptor_limit():
 def records(folder, rank):
     found = rows(folder / f"inventory-{rank}.jsonl")
     for record in found:
-        record["inventory"]["state"]["os._exit"] = (folder / f"exit-{rank}").read_text()
+        record["inventory"]["state"]["sys.is_finalizing"] = (folder / f"exit-{rank}").read_text()
     return found
 
 
