@@ -70,7 +70,7 @@ _watched: tuple[int, RankContext | None] = (0, None)
 
 @dataclass(frozen=True, slots=True)
 class TypedCommand:
-    """A launch's command line, for messages that repeat it.  It has no secrets."""
+    """A launch's command line, for records and messages.  Its values are withheld."""
 
     options: str = ""  # ftrain's own, without those that set ``launch.run``
     program: str = ""  # the script and its arguments; empty if the user has not typed them

@@ -41,6 +41,7 @@ class JobSpec:
     front_pid: int
     election: Election | None = None  # None: node 0's host runs the coordinator
     command: TypedCommand = field(default_factory=TypedCommand)
+    logged_command: str = ""  # ``argv`` for the event log
     remote_owner: str = ""  # on the host that begins the launch: its token for checkpoint.remote
     replaces_python: bool = False  # neither an option nor a launcher gives a number of ranks
 

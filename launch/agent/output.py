@@ -23,6 +23,7 @@ from pathlib import Path
 from ftrain.comms.environment import relayed_outputs
 from ftrain.comms.errors import UsageError
 from ftrain.comms.files.background import FileQueue
+from ftrain.comms.files.withheld import reveal_bytes
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.agent.lines import Lines, TerminalLines
 from ftrain.launch.agent.peer_errors import PeerErrorFilter
@@ -125,6 +126,7 @@ class _Stream:
     ) -> None:
         self.fd = fd
         self.shown = True  # on the terminal; otherwise only once the log has failed
+        self.run_dir = ""  # has the texts that ftrain's messages withhold from the log
         self.tail: OutputTail | None = None
         self.peer_errors: PeerErrorFilter | None = None  # only if there is a log
         self.repeats: RepeatFilter | None = None  # likewise
@@ -201,6 +203,7 @@ class _Stream:
                 log.close()
 
     def _show(self, lines: bytes) -> None:
+        lines = reveal_bytes(lines, self.run_dir)
         if self._console_fd >= 0 and _write_all(self._console_fd, lines):
             self._console_fd = -1  # the terminal is gone
 
@@ -224,6 +227,7 @@ class OutputPump:
             "stderr": settings.duplicate_stderr_filters,
         }
         self.files = FileQueue("ftrain-logs")  # for everything in the log directory
+        self._run_dir = settings.run_dir
         self._on_trouble = on_trouble
         self._troubled = False
         self._shown_errors = ShownErrors(terminal)
@@ -257,6 +261,7 @@ class OutputPump:
             fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         stream = _Stream(reading, _CONSOLE[kind], prefix.encode(), self.files, self._warn_once)
         stream.tail = tail
+        stream.run_dir = self._run_dir
         if (redirects | tee) & bit:
             stream.log_to(directory / f"{kind}.log")
             stream.shown = bool(tee & bit)

@@ -15,6 +15,7 @@ from typing import Any
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.launch.common.checkpoints.checkpoint_location import follow_uploads, is_address
 from ftrain.launch.common.checkpoints.copied_runs import remote_conflict
+from ftrain.launch.common.output.revealing import revealed_output
 from ftrain.launch.supervisor.options import Parser
 from ftrain.runtime.integrations.interop.target import discard
 
@@ -86,6 +87,11 @@ Newer checkpoints are set aside, not deleted. To undo a rollback, roll back to o
 def checkpoints(tokens: Sequence[str]) -> int:
     """Run a subcommand and return its exit code; raises FtrainError with a message for the user."""
     found = _parser().parse_args(tokens)
+    with revealed_output(found.place, as_json=found.json):
+        return _run(found)
+
+
+def _run(found: argparse.Namespace) -> int:
     run: Callable[[argparse.Namespace], int] = found.run
     if (bucket := follow_uploads(found.place)) != found.place:
         changes = run in (_prune, _rollback)

@@ -147,13 +147,16 @@ def _status(tokens: Sequence[str]) -> int:
         show = partial(show_bucket_status, found.run_dir, as_json=found.json)
         return run_interruptible(show, lambda: None)
     found.run_dir = given_or_newest(found.run_dir)
-    if found.watch:
-        from ftrain.launch.reporting.watch import watch_status
+    from ftrain.launch.common.output.revealing import revealed_output
 
-        return watch_status(found.run_dir)
-    from ftrain.launch.reporting.status import show_status
+    with revealed_output(found.run_dir, as_json=found.json):
+        if found.watch:
+            from ftrain.launch.reporting.watch import watch_status
 
-    return show_status(found.run_dir, as_json=found.json)
+            return watch_status(found.run_dir)
+        from ftrain.launch.reporting.status import show_status
+
+        return show_status(found.run_dir, as_json=found.json)
 
 
 def _save(tokens: Sequence[str]) -> int:

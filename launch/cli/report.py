@@ -15,6 +15,7 @@ from ftrain.comms.errors import UsageError
 from ftrain.comms.files import strict_path
 from ftrain.comms.files.paths import require_local_path
 from ftrain.launch.cli.newest_run import RUN_DIR_HELP, given_or_newest
+from ftrain.launch.common.output.revealing import revealed_output
 from ftrain.launch.reporting.anonymous import anonymous_text
 from ftrain.launch.reporting.exploration import RESULT_FILE, read_exploration
 from ftrain.launch.reporting.report import show_report
@@ -70,7 +71,8 @@ def report_command(tokens: Sequence[str]) -> int:
     if strict_path.is_file(run_dir / RESULT_FILE):
         return _report_exploration(run_dir, targets, as_json=found.json)
     if not targets and not found.json:
-        return show_report(found.run_dir)
+        with revealed_output(found.run_dir, as_json=False):
+            return show_report(found.run_dir)
     from ftrain.launch.reporting.history import RunHistory
 
     run = RunHistory(run_dir)

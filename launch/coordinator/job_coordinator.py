@@ -43,7 +43,6 @@ from ftrain.launch.common.cluster.preemption import Preemption
 from ftrain.launch.common.processes.heartbeat import answer_heartbeats
 from ftrain.launch.common.run_files.events import EVENTS_FILE, LaunchEvent, parse_event
 from ftrain.launch.common.run_files.user_requests import USER_STOP
-from ftrain.launch.common.validation.arguments import command_text
 from ftrain.launch.coordinator.admission import Admission
 from ftrain.launch.coordinator.agent_channels import AgentChannels, HostConnections
 from ftrain.launch.coordinator.features.base import Features, JobFeature
@@ -126,13 +125,12 @@ class Coordinator:
         # Each node has an agent and a supervisor.
         server.expected_peers = 2 * spec.all_nodes
         self.log.files.submit(partial(write_pid, self.state.store.directory))
-        command = command_text(spec.argv, module=spec.module)
         self.log.write(
             LaunchEvent(
                 launch=self.launch,
                 pid=os.getpid(),
                 run_id=spec.run_id,
-                command=command,
+                command=spec.logged_command,
                 watch=spec.config.launch.watch,
             )
         )

@@ -210,7 +210,7 @@ class Explorer:
             edges=tuple(search.edges),
             trials=tuple(search.trials),
         )
-        with replacing(settings.directory / RESULT_FILE) as file:
+        with replacing(settings.directory / RESULT_FILE, private=True) as file:  # has the command
             file.write(result.encode())
         return result
 

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from ftrain.comms.environment import inherited_environment
+from ftrain.comms.files.atomic_file import owner_only
 from ftrain.comms.host.process import die_with_parent, is_alive, python_command
 from ftrain.launch.common.run_files.events import EVENTS_FILE
 from ftrain.launch.reporting.follow import LogFollower
@@ -91,7 +92,7 @@ class TrialRun:
         """Returns the outcome, or raises :class:`OutOfTime`; no process is left either way."""
         # The arguments already hold what torchrun's variables say.
         environment = {k: v for k, v in inherited_environment().items() if not k.startswith("PET_")}
-        with (self._folder / LOG_FILE).open("wb") as log:
+        with open(self._folder / LOG_FILE, "wb", opener=owner_only) as log:  # a terminal's output
             process = subprocess.Popen(
                 [*python_command(), "-m", "ftrain.launch.cli", "launch", *arguments],
                 env=environment,

@@ -28,6 +28,7 @@ from ftrain.comms.environment import default_run_dir
 from ftrain.comms.errors import RunDirectoryError
 from ftrain.comms.files import strict_path
 from ftrain.comms.files.run_files import make_run_directory
+from ftrain.comms.files.withheld import reveal
 from ftrain.comms.wire import BAD_INPUT
 from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.common.run_files.events import (
@@ -189,7 +190,7 @@ class DirectoryChoice:
         unfinished = False
         for event in read_log(self._default / EVENTS_FILE):
             if isinstance(event, LaunchEvent):
-                is_ours = _is_logged_as(event.command, shown)
+                is_ours = _is_logged_as(reveal(event.command, self._default), shown)
                 unfinished = unfinished or is_ours
             elif isinstance(event, PublishedEvent) and is_ours:
                 saved.append(Path(event.path))

@@ -32,6 +32,7 @@ from ftrain.comms.errors import AuthenticationError, ConfigError, FtrainError, U
 from ftrain.comms.files import strict_path
 from ftrain.comms.files.background import off_loop
 from ftrain.comms.files.handoff import launch_handoff, run_handoff
+from ftrain.comms.files.withheld import save_texts, withhold
 from ftrain.comms.host.host_memory import available_memory_bytes
 from ftrain.comms.host.interpreter import is_untested_python, python_warning
 from ftrain.comms.job import JobSpec, job_file_name, write_job
@@ -67,7 +68,11 @@ from ftrain.launch.common.object_store.prefix_lease import job_token, new_holder
 from ftrain.launch.common.object_store.remote_copies import STALL_S, copy_last
 from ftrain.launch.common.output.console import Console
 from ftrain.launch.common.output.formatting import count_text
-from ftrain.launch.common.run_files.earlier_run import changed_arguments, changed_size
+from ftrain.launch.common.run_files.earlier_run import (
+    changed_arguments,
+    changed_size,
+    close_earlier_leaks,
+)
 from ftrain.launch.common.run_files.events import ErrorEvent, write_event
 from ftrain.launch.common.run_files.run_directory import (
     RunDirectory,
@@ -76,6 +81,7 @@ from ftrain.launch.common.run_files.run_directory import (
     open_run_directory,
 )
 from ftrain.launch.common.run_files.waits import recorded
+from ftrain.launch.common.validation.arguments import logged_command
 from ftrain.launch.common.validation.rocm import rocm_notes
 from ftrain.launch.common.validation.script import Script, check_program, check_script
 from ftrain.launch.common.validation.size_limits import require_supported_size
@@ -112,6 +118,7 @@ from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
 from ftrain.recovery.protocol.membership.records import EXIT_FORCED, EXIT_SAVED
 from ftrain.runtime.extensions.experiment.new_runs import stopped_by_hand
+from ftrain.runtime.script.arguments import withhold_values
 from ftrain.runtime.script.generated import command_digests
 from ftrain.snapshot.memory import in_words
 
@@ -290,6 +297,8 @@ def _launch_job(
     owner = _open_checkpoints(config, directory, secret) if has_checkpoints else ""
     job = _job(request, script, config, directory, secret, listener)
     job = dataclasses.replace(job, remote_owner=owner)
+    save_texts(directory.path)
+    close_earlier_leaks(directory.path)
     if has_checkpoints:
         scheduled.raise_if_ended()  # it may have ended while this host waited for the bucket
         notes += changed_arguments(job)
@@ -508,7 +517,7 @@ async def _run(
 
     events = job.config.events
     job = dataclasses.replace(job, front_pid=os.getpid())
-    console = Console(progress_piped_every_s=events.progress_piped_every_s)
+    console = Console(progress_piped_every_s=events.progress_piped_every_s, run_dir=job.run_dir)
     for note in (*notes, *rocm_notes(job.config), *directory.notes):
         console.line(f"ftrain: {note}")
     name = job_file_name(job.config.launch.node_rank, elected=leader is not None)
@@ -812,6 +821,7 @@ def _job(
         coordinator=coordinator,
         front_pid=0,  # said by the process that will be it
         command=_typed_command(request, config),
+        logged_command=logged_command(request.argv, module=request.module),
         replaces_python=replaces_python(request, config),
     )
 
@@ -819,9 +829,13 @@ def _job(
 def _typed_command(request: LaunchRequest, config: FtrainConfig) -> TypedCommand:
     """A fleet's own groups have a command line that the user has never seen."""
     typed = TypedCommand() if config.fleet.directory else request.typed
-    if config.launch.attach and not config.fleet.numbers:  # replica groups need a Session
-        typed = dataclasses.replace(typed, without_attach=without_attach(request))
-    return dataclasses.replace(typed, digests=command_digests(request.argv[1:]))
+    may_detach = config.launch.attach and not config.fleet.numbers  # replica groups need a Session
+    return TypedCommand(
+        options=withhold_values(typed.options, is_program=False),
+        program=withhold_values(typed.program),
+        digests=command_digests(request.argv[1:]),
+        without_attach=withhold(without_attach(request)) if may_detach else "",
+    )
 
 
 def _joining(config: FtrainConfig, script: Script) -> FleetConfig:

@@ -42,5 +42,5 @@ Names:
 
 - ``guesses.py``: all word lists and name patterns, as rules that decide and guesses that warn.
 - ``generated.py``: finds the time stamps and job ids in names and commands.
-- ``arguments.py``: compares two launches' script arguments.
+- ``arguments.py``: withholds the values in a command, and compares two launches' arguments.
 """

@@ -1,4 +1,4 @@
-"""Compares two launches' script arguments, option by option."""
+"""Withholds the values in a command, and compares two launches' arguments option by option."""
 
 from __future__ import annotations
 
@@ -7,8 +7,51 @@ import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from ftrain.comms.files.withheld import is_plain_value, withhold
+
 # The name in ``--name``, ``--name=value`` and Hydra's ``name=value``.
 ARGUMENT_NAME = re.compile(r"--?[A-Za-z][\w.-]*(?==|$)|[+~]*[A-Za-z_][\w./@-]*(?==)")
+HIDDEN = "..."  # stands for a value that not even a terminal gets
+_SHELL_WORD = re.compile(r"""(?:[^\s'"]|'[^']*'?|"[^"]*"?)+""")
+# After an option, one dash or a name with "=" may also begin a key.
+_SURE_OPTION = re.compile(r"--[a-z][\w.-]*|-[A-Za-z]")
+
+
+def withhold_values(
+    command: str, *, is_program: bool = True, keeps: Callable[[str], bool] = lambda _: False
+) -> str:
+    """A line for a shell with markers for all values, except numbers and those that it ``keeps``.
+
+    The names of options stay, and so does the script or module with which a program begins.
+    """
+    words = _SHELL_WORD.findall(command)
+    shown = words[: 2 if words[:1] == ["-m"] else 1] if is_program else []
+
+    def stored(value: str) -> str:
+        is_kept = value == HIDDEN or is_plain_value(value) or keeps(value)
+        return shlex.quote(value) if is_kept else withhold(shlex.quote(value))
+
+    may_be_value = False
+    for quoted in words[len(shown) :]:
+        word = _unquoted(quoted)
+        name = found[0] if (found := ARGUMENT_NAME.match(word)) else ""
+        value = word[len(name) + 1 :]
+        is_named = name and (_SURE_OPTION.fullmatch(name) or not may_be_value)
+        if word == "--" or (is_named and word == name):
+            shown.append(word)
+        elif is_named and (value.strip("=") or name.startswith("--")):  # base64 may end with "="
+            shown.append(f"{name}={value and stored(value)}")
+        else:
+            shown.append(stored(word))
+        may_be_value = word == name and bool(is_named)
+    return " ".join(shown)
+
+
+def _unquoted(word: str) -> str:
+    try:
+        return "".join(shlex.split(word))
+    except ValueError:  # a long command was cut off inside quotes
+        return word
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import TextIO
 
+from ftrain.comms.files.withheld import reveal
 from ftrain.comms.protocol.messages import Notice
 from ftrain.launch.common.output.formatting import own_steps_text
 from ftrain.launch.common.output.host_names import with_hosts
@@ -57,8 +58,13 @@ class Console:
         progress_piped_every_s: float,
         stream: TextIO | None = None,
         in_place: bool | None = None,
+        run_dir: str = "",
     ) -> None:
-        """Write to ``stream`` (standard error); ``in_place`` defaults to it being a terminal."""
+        """Write to ``stream`` (standard error); ``in_place`` defaults to it being a terminal.
+
+        The texts that a message withholds are looked up in ``run_dir``.
+        """
+        self._run_dir = run_dir
         self._stream = stream or sys.stderr
         self.in_place = self._stream.isatty() if in_place is None else in_place
         self.terminal = interactive_terminal()  # for a debugger
@@ -102,6 +108,7 @@ class Console:
 
     def _print(self, text: str, kind: str) -> None:
         self.newest[kind] = text
+        text = reveal(text, self._run_dir)
         style = _STYLES.get(kind) if self.in_place else None
         shown = f"\x1b[{style}m{text}\x1b[0m" if style else text
         with self._redrawn() as below_prompt:

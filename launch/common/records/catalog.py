@@ -57,7 +57,7 @@ def portable(name: str, content: bytes) -> bytes:
         if name == OUTPUTS:
             return _without_file_lists(content)
         if name.startswith(TRACKERS) and name.endswith(".id") and content.startswith(b'{"'):
-            return _without_secret_values(content)
+            return _without_strings(content)
     except (*BAD_INPUT, KeyError, AttributeError):
         return b""  # its reader ignores a damaged file, and an empty one
     return content
@@ -71,11 +71,17 @@ def _without_file_lists(content: bytes) -> bytes:
     return msgspec.json.encode(outputs)
 
 
-def _without_secret_values(content: bytes) -> bytes:
+def _without_strings(content: bytes) -> bytes:
     """The copy of a W&B run's configuration has whatever the script has put there."""
     run = json.loads(content)
     for key, value in list(run["config"].items()):
-        words = [json.dumps({key: value})]
-        if without_secrets(words) != words:
+        words = [json.dumps({key: value})]  # only its name can show that a number is a secret
+        if _has_string(value) or without_secrets(words) != words:
             del run["config"][key]
     return json.dumps(run).encode()
+
+
+def _has_string(value: object) -> bool:
+    if isinstance(value, dict | list):
+        return any(map(_has_string, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, str)

@@ -121,7 +121,8 @@ class RecordFiles:
                     continue
                 # An equal file may be the original, which has more than its portable copy.
                 if current is None or current.content() != content:
-                    self._write(record, content)
+                    # The record of an earlier release may have more than should have travelled.
+                    self._write(record, portable(record.name, content))
                 self._seen[record.name] = _Seen(record)
 
     def _names(self) -> Iterator[str]:
@@ -153,6 +154,10 @@ class RecordFiles:
                     content = portable(name, file.read(_CONTENT_BYTES_MAX))
         except FileNotFoundError:
             return None
+        except PermissionError:
+            if name.startswith(TRACKERS):  # another user's private file
+                return None
+            raise
         if content is None:
             return None
         if seen is None:

@@ -1,4 +1,4 @@
-"""Tells a user who may have meant a new run that this launch has found an earlier one."""
+"""What a launch does about an earlier one: it tells the user of changes, and protects its files."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.comms.files import strict_path
 from ftrain.comms.job import JobSpec
 from ftrain.launch.common.output.formatting import count_text
 from ftrain.launch.common.validation.arguments import difference_text
@@ -26,6 +27,15 @@ def changed_arguments(job: JobSpec) -> list[str]:
         if changes and checkpoint.enabled and DurableStore(checkpoint.dir).survey().versions:
             return [f"the script's arguments differ from the last launch: {changes}"]
     return []
+
+
+def close_earlier_leaks(run_dir: Path) -> None:
+    """Releases up to 0.7.0 have let all users read the copies of W&B's configuration."""
+    with suppress(OSError):
+        for path in strict_path.glob(run_dir, "trackers/*/*.id"):
+            with suppress(OSError):  # another user's
+                if path.stat().st_mode & 0o077 and path.read_bytes().startswith(b'{"'):
+                    path.chmod(0o600)
 
 
 def changed_size(job: JobSpec, world_size: int, former_world_size: int) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import time
 from collections.abc import Sequence
@@ -10,6 +11,7 @@ from dataclasses import replace
 from ftrain.checkpoint.storage.unfinished_saves import remove_unfinished
 from ftrain.comms.errors import FtrainError
 from ftrain.comms.files.background import off_loop
+from ftrain.comms.files.withheld import save_texts
 from ftrain.comms.protocol.messages import Formation, NodeReport, Notice, OwnCheckpoint, ScriptStart
 from ftrain.configs.schema import LaunchConfig
 from ftrain.launch.common.checkpoints.own_checkpoints import (
@@ -20,6 +22,7 @@ from ftrain.launch.common.checkpoints.own_checkpoints import (
 from ftrain.launch.common.validation.arguments import without_secrets
 from ftrain.launch.coordinator.features.base import JobFeature
 from ftrain.recovery.protocol.membership.script_progress import ScriptProgress, script_start
+from ftrain.runtime.script.arguments import withhold_values
 
 
 class OwnCheckpoints(JobFeature):
@@ -55,6 +58,8 @@ def choose_checkpoint(
     except OSError as error:
         raise FtrainError(f"{option}: {error.filename} can't be read ({error.strerror})") from None
     words = shlex.join(without_secrets(resume_arguments(launch, chosen)))
+    words = withhold_values(words, is_program=False, keeps=os.path.lexists)
+    save_texts(run_dir)
     how = f"adding {words}" if words else "the script has to load it by itself"
     if newer := matches[: matches.index(chosen)]:
         failed = ", ".join(one.path for one in newer)

@@ -14,7 +14,7 @@ from ftrain.recovery.protocol.exploration.search import STAGES
 
 
 def write(result: Exploration, path: Path) -> None:
-    """Write the page."""
+    """Write the page, for its owner only: it has the whole command of each replay."""
     assets = files("ftrain.launch.reporting.export")
     environment = jinja2.Environment(
         autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
@@ -26,5 +26,5 @@ def write(result: Exploration, path: Path) -> None:
         stages=STAGES,
         style=assets.joinpath("page.css").read_text("utf-8"),
     )
-    with replacing(path) as file:
+    with replacing(path, private=True) as file:
         file.write(text.encode(errors="replace"))

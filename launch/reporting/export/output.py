@@ -10,11 +10,15 @@ from typing import BinaryIO
 
 from ftrain.comms.errors import UsageError
 from ftrain.comms.files import strict_path
+from ftrain.comms.files.atomic_file import owner_only
 
 
 @contextmanager
-def replacing(path: Path) -> Iterator[BinaryIO]:
-    """A file that replaces ``path`` when the block ends.  Raises :class:`UsageError`."""
+def replacing(path: Path, *, private: bool = False) -> Iterator[BinaryIO]:
+    """A file that replaces ``path`` when the block ends.  Raises :class:`UsageError`.
+
+    Only its owner can read a ``private`` file.
+    """
     try:
         # A pipe or a device must not be replaced.
         if strict_path.exists(path) and not strict_path.is_file(path):
@@ -25,7 +29,7 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = target.with_name(f".ftrain-report-{os.urandom(6).hex()}")
         try:
-            with partial.open("xb") as file:
+            with open(partial, "xb", opener=owner_only if private else None) as file:
                 yield file
             partial.replace(target)
         finally:

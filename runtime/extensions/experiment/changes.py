@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.files.withheld import withhold_credentials
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.experiment.differences import (
@@ -28,7 +29,7 @@ from ftrain.runtime.extensions.experiment.differences import (
 from ftrain.runtime.extensions.experiment.facts import Changes, Folder, Limit, Situation
 from ftrain.runtime.extensions.experiment.place import folder_change
 from ftrain.runtime.extensions.experiment.program import TrainerCall
-from ftrain.runtime.extensions.experiment.records import Identity, Record
+from ftrain.runtime.extensions.experiment.records import Identity, Record, withheld_loop
 from ftrain.runtime.extensions.experiment.set_up import libraries_of
 from ftrain.runtime.extensions.experiment.weights import Weights
 from ftrain.runtime.script.guesses import Rules, is_harmless
@@ -59,11 +60,11 @@ def place_of(call: TrainerCall, position: int, environment: RankEnvironment) -> 
     from_run = os.path.relpath(call.output, environment.run_dir) if is_local else call.output
     return {
         "trainer": call.name,
-        "loop": call.loop,
+        "loop": withheld_loop(call.loop),
         "position": position,
-        "output": call.output,
-        "output_from_run": from_run,
-        "other_outputs": call.other_outputs,
+        "output": withhold_credentials(call.output),
+        "output_from_run": withhold_credentials(from_run),
+        "other_outputs": {k: withhold_credentials(one) for k, one in call.other_outputs.items()},
         "directory": os.fsencode(os.getcwd()).decode(errors="replace"),
         "limits": call.limits or [],
         "seed": call.seed,
@@ -109,7 +110,7 @@ def record_of_release(small: Mapping[str, Any], now: Identity, run: RunState) ->
     if 0 < now.total_steps < step:  # so its limit was at least that step
         limits = [step if one == now.total_steps else one for one in now.limits]
         identity = replace(identity, limits=limits, total_steps=step)
-    return Record(identity=identity, ended=0 < step == now.total_steps)
+    return Record(identity=identity, ended=0 < step == now.total_steps, withholds=True)
 
 
 def _total_steps(run: RunState, call: TrainerCall) -> float:

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from ftrain.comms.environment import RankEnvironment
+from ftrain.comms.files.withheld import load_texts, save_texts
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded, is_on
 from ftrain.runtime.extensions.experiment.changes import (
@@ -129,6 +130,8 @@ class Comparison:
 
     def compare(self, saved: Record, situation: Situation, read: ReadSaved | None) -> Facts:
         """Compare the set-up with ``saved``, whose tensors ``read`` may give."""
+        if self._environment.rank == 0 and not situation.restart:
+            load_texts(self._environment.run_dir)
         now = self.described(saved, situation, to_compare=True)
         self._restored_names |= {n for n in now.configuration if _has(self._saved_objects, n)}
         compared = self._compared[saved.number] = _Compared(saved, situation, now)
@@ -157,6 +160,7 @@ class Comparison:
 
     def facts(self, number: int, situation: Situation | None = None) -> Facts:
         """All that is known by now of a compared record."""
+        self.save_texts()  # before any message has their markers
         one = self._compared[number]
         now = replace(one.now, **self._of_loop)
         record, known = one.record, situation or one.situation
@@ -166,6 +170,12 @@ class Comparison:
         return Facts(
             record, now, changed(changes, frozen=one.frozen, trainable=one.trainable), known
         )
+
+    def save_texts(self) -> None:
+        """Keep the strings that the records withhold, for this and later launches' messages."""
+        context = self._environment.context
+        if self._environment.rank == 0 and not (context and context.formation.warm_up):
+            save_texts(self._environment.run_dir)
 
     def _compares_settings(self, saved: Record) -> bool:
         """After a resize, only rank 0 surely has a record of its own."""
@@ -184,7 +194,9 @@ class Comparison:
             name: place[name] for name in ("output", "output_from_run", "other_outputs")
         }
         self._of_loop["limits"] = [*self.now.limits, epochs]
-        return self._of_loop | {"loop_values": self._read_loop(self._compared.values()) or {}}
+        values = self._read_loop(self._compared.values()) or {}
+        self.save_texts()
+        return self._of_loop | {"loop_values": values}
 
     @guarded(FINGERPRINTS)
     def _read_loop(self, compared: Iterable[_Compared]) -> dict[str, str]:

@@ -1,10 +1,10 @@
 """Describes a training's settings and code, so that two launches can be compared.
 
 A *description* maps dotted names to short texts, and is equal in every process with the same
-settings. A text is the value itself, a digest, or ``UNKNOWN`` for a value that must not be
-compared, such as the current time or a job id. A value *counts* if it is part of the description. A
-*harmless* setting is one whose name shows that it can't change the trained weights, and it does not
-count.
+settings. A text is a plain value, a digest, the marker of a withheld string, or ``UNKNOWN`` for a
+value that must not be compared, such as the current time or a job id. A value *counts* if it is
+part of the description. A *harmless* setting is one whose name shows that it can't change the
+trained weights, and it does not count.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from ftrain.checkpoint.formats.codec import is_plain
 from ftrain.checkpoint.scatter import memory_at
 from ftrain.comms.environment import variable
 from ftrain.runtime.extensions.experiment.differences import ARRAY, DIGEST, UNKNOWN
+from ftrain.runtime.extensions.experiment.records import withheld_setting
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.flow.callees import optimizes
 from ftrain.runtime.script.flow.code_digest import Code, Read, code_of
@@ -96,8 +97,8 @@ class Description:
         selects: whether evaluations decide when the trainer stops or which weights it keeps. If so,
             the settings and functions for evaluation count too.
         skipped: the ids of objects that don't count.
-        shows_text: whether short strings are stored as they are, instead of as digests. Checkpoints
-            get shared, so this is only for settings that their library saves too.
+        shows_text: whether short strings get markers instead of digests, so that the owner's
+            terminal can show them.
         reads_code: False leaves out the script's functions, whose files are slow to parse.
         released: whether to describe values as version 0.5.0 did, to compare with its records.
     """
@@ -142,7 +143,7 @@ class Description:
         readings = Walker((), _ARRAY_BUDGET).of_each(one for _, one in arrays) if arrays else []
         for (name, _), reading in zip(arrays, readings, strict=True):
             self.add_text(name, f"{ARRAY}{reading.digest:x}")
-        return {_printable(name): _merged(texts) for name, texts in self._texts.items()}
+        return {_printable(n): withheld_setting(_merged(texts)) for n, texts in self._texts.items()}
 
     def add_text(self, name: str, text: str) -> None:
         """Adds ``text`` under ``name``, and keeps any texts that the name already has.

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from ftrain.comms.files.withheld import comparable_path, reveal
 from ftrain.runtime.script.guesses import Rules
 
 # The texts of a description, besides plain values.
@@ -185,10 +186,16 @@ def _follows_size(one: Difference, growth: float) -> bool:
 
 def _is_same_path(before: str, after: str, directories: tuple[str, str]) -> bool:
     """Whether it is in the same place of another working directory, or was moved."""
+    paths = before, after
+    real_before, real_after = (comparable_path(os.path.realpath(reveal(one))) for one in paths)
+    old, new = map(comparable_path, paths)
+    if old == new:  # more or less of it exists by now
+        return True
     if all(directories):
-        old, new = map(os.path.relpath, (before, after), directories, strict=False)
+        old, new = map(os.path.relpath, (old, new), map(comparable_path, directories), strict=False)
         if old == new or not (old.startswith("..") or new.startswith("..")):
-            return old == new or os.path.realpath(before) == os.path.realpath(after)
-    same_name = os.path.basename(before) == os.path.basename(after)
-    is_moved = not os.path.exists(before) or os.path.realpath(before) == os.path.realpath(after)
-    return same_name and is_moved
+            return old == new or real_before == real_after
+    same_name = comparable_path(os.path.basename(before)) == comparable_path(
+        os.path.basename(after)
+    )
+    return same_name and (not os.path.exists(reveal(before)) or real_before == real_after)

@@ -223,6 +223,7 @@ class ExperimentObserver(StepObserver):
         experiment = self._experiment
         if self._writes:
             write_trainers(experiment.claimed_directory(), [*experiment.earlier, newest])
+            experiment.comparison.save_texts()
 
     def _keep_previous(self) -> None:
         """This trainer's snapshots will replace the previous one's, so that needs a checkpoint."""

@@ -33,6 +33,7 @@ from ftrain.comms.errors import (
     RestoreLimitError,
     StateError,
 )
+from ftrain.comms.files.withheld import reveal
 from ftrain.comms.protocol.messages import StartRequest
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
@@ -113,6 +114,7 @@ class Experiment(Owner):
             attach=context is not None and environment.config.launch.attach,
             command=command_of(environment),
             run_seed=context.formation.seed if context else 0,
+            withholds=True,
         )
         self.earlier: list[Record] = []  # on rank 0
         self._saved: list[Record] = [] if self.reads_plan else history.records
@@ -304,7 +306,7 @@ class Experiment(Owner):
         if self.choice is not None and self.choice.doubtful:
             self._held.append(text)
         else:
-            note(text)
+            note(self._for_stderr(text))
 
     def opened(self) -> None:
         """See :meth:`Owner.opened`."""
@@ -492,7 +494,7 @@ class Experiment(Owner):
         text = choice.text
         if self._fleet_step is not None:
             text = messages.from_fleet(text, self._fleet_step)
-        note(text)
+        note(self._for_stderr(text))
         if choice.report is not None and (link := launcher()) is not None:
             shown = bool(_TEES_STDERR.match(self.environment.config.launch.tee))
             link.report_choice(text, changed(choice.report, shown=shown))
@@ -501,7 +503,7 @@ class Experiment(Owner):
         if self.choice is not None:
             self.choice = replace(self.choice, doubtful=False)
         while self._held:
-            note(self._held.pop(0))
+            note(self._for_stderr(self._held.pop(0)))
 
     # ---- each rank's check
 
@@ -560,7 +562,11 @@ class Experiment(Owner):
         self._unconfirmed = None
         if self.histories is not None:
             self.histories.put_back()
-        raise LaunchRefusedError(text)
+        raise LaunchRefusedError(self._for_stderr(text))
+
+    def _for_stderr(self, text: str) -> str:
+        """The launcher stores a rank's output, and reveals the withheld strings on its terminal."""
+        return text if self.environment.monitor else reveal(text, self.environment.run_dir)
 
     def _situation(self, saved: Record) -> Situation:
         restart = not is_later_launch(self.environment, saved.launch)
@@ -648,7 +654,7 @@ def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) 
         step = version.step if (version := context.formation.restore.version) else -1
     else:
         step = next((one.step for one in rank_store(context, folder).versions()), -1)
-    saved = [one for one in records.read_trainers(folder) if one.first_step < step]
+    saved = [records.withheld(r) for r in records.read_trainers(folder) if r.first_step < step]
     if not saved:
         request = context.formation.request if context else None
         return step >= 0 and not is_outdated and not (request and request.run)

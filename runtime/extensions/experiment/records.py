@@ -1,14 +1,15 @@
 """What a run records of each of its trainers.  Importing this loads no torch.
 
 The records are part of every snapshot, and those decide what is restored.  ``trainers.json`` in the
-checkpoint directory is a copy without the weights' fingerprints, for reports.
+checkpoint directory is a copy without the weights' fingerprints, for reports.  Both get shared, so
+the user's strings are withheld from them (``comms/files/withheld.py``).
 """
 
 from __future__ import annotations
 
 import os
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,13 @@ from msgspec.structs import replace
 
 from ftrain.comms.environment import TypedCommand
 from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.withheld import (
+    is_plain_value,
+    withhold,
+    withhold_credentials,
+    withhold_path,
+)
+from ftrain.runtime.script.arguments import withhold_values
 
 FILE = "trainers.json"
 _PLAIN_BYTES_MAX = 1 << 16
@@ -95,6 +103,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     token: str = ""
     begun_by: tuple[str, ...] = ()
     changes: tuple[PastChange, ...] = ()  # that it has continued through, oldest first
+    withholds: bool = False  # False: it has strings in clear, as releases up to 0.7.0 stored them
 
     @property
     def is_one_of_several(self) -> bool:
@@ -172,10 +181,56 @@ def encode(records: Sequence[Record]) -> bytes:
 
 
 def decode(encoded: bytes) -> list[Record]:
-    """What :func:`encode` was given."""
+    """What :func:`encode` was given, with its strings withheld."""
     if encoded.startswith(_ZLIB_HEADER):
         encoded = zlib.decompress(encoded)
-    return msgspec.msgpack.decode(encoded, type=list[Record])
+    return list(map(withheld, msgspec.msgpack.decode(encoded, type=list[Record])))
+
+
+def withheld_setting(text: str) -> str:
+    """What is stored for a description's ``text``, in which a string is quoted or begins with /."""
+    if text.startswith("/"):
+        return withhold_path(text)
+    return withhold(text) if "'" in text or '"' in text else text
+
+
+def withheld_loop(variables: Mapping[str, str]) -> dict[str, str]:
+    """What is stored for the variables of the loops around a trainer."""
+    return {name: one if is_plain_value(one) else withhold(one) for name, one in variables.items()}
+
+
+def withheld(record: Record) -> Record:
+    """The record of an earlier release as this one would have stored it; any other unchanged."""
+    if record.withholds:
+        return record
+
+    def settings(texts: Mapping[str, str]) -> dict[str, str]:
+        return {name: withheld_setting(text) for name, text in texts.items()}
+
+    old, command = record.identity, record.command
+    identity = replace(
+        old,
+        loop=withheld_loop(old.loop),
+        output=withhold_credentials(old.output),
+        output_from_run=withhold_credentials(old.output_from_run),
+        other_outputs={name: withhold_credentials(one) for name, one in old.other_outputs.items()},
+        configuration=settings(old.configuration),
+        loop_values=settings(old.loop_values),
+    )
+    command = TypedCommand(
+        options=withhold_values(command.options, is_program=False),
+        program=withhold_values(command.program),
+        digests=command.digests,
+    )
+    changes = (replace(c, details=c.details and withhold(c.details)) for c in record.changes)
+    return replace(
+        record,
+        identity=identity,
+        in_effect=settings(record.in_effect),
+        command=command,
+        changes=tuple(changes),
+        withholds=True,
+    )
 
 
 def write_trainers(directory: Path, records: Sequence[Record]) -> None:

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 
+from ftrain.comms.files.withheld import reveal
 from ftrain.runtime.extensions.experiment.differences import (
     DIGEST,
     EVALUATION_DATA,
@@ -95,7 +96,7 @@ def _arguments(facts: Facts) -> list[ArgumentChange]:
     def may_matter(one: ArgumentChange) -> bool:
         if _is_output(one):
             return changes.folder is Folder.OTHER
-        is_generated = is_same_text(one.before, one.after)
+        is_generated = is_same_text([*map(reveal, one.before)], [*map(reveal, one.after)])
         return not (is_generated or any(map(is_harmless, one.setting.split("."))))
 
     decisive = (*changes.ignored, *changes.meaning)

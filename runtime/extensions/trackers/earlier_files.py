@@ -20,7 +20,7 @@ import msgspec
 
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.files import strict_path
-from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.atomic_file import owner_only, write_atomically
 from ftrain.runtime.base.patching.catalog import TRACKERS
 from ftrain.runtime.base.patching.patches import Patches
 
@@ -90,7 +90,7 @@ class EarlierFiles:
                 return
             earlier.content = Path(path).read_bytes()
         self._folder.mkdir(parents=True, exist_ok=True)
-        with io.FileIO(copy, "x") as file:
+        with io.FileIO(copy, "x", opener=owner_only) as file:  # the original may be private
             file.write(msgspec.msgpack.encode(earlier))
 
 
@@ -101,7 +101,8 @@ def _put_back(earlier: _Earlier) -> None:
     elif earlier.content is None:
         os.truncate(path, min(earlier.size, path.stat().st_size))
     elif path.read_bytes() != earlier.content:
-        write_atomically(path, earlier.content, own_temporary(path))
+        is_private = not path.stat().st_mode & 0o077
+        write_atomically(path, earlier.content, own_temporary(path), private=is_private)
 
 
 def own_temporary(path: Path) -> Path:

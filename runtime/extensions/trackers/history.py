@@ -25,7 +25,7 @@ import msgspec
 from ftrain.comms.environment import rank_environment
 from ftrain.comms.errors import NewStartError, StateError
 from ftrain.comms.files import strict_path
-from ftrain.comms.files.atomic_file import write_atomically
+from ftrain.comms.files.atomic_file import owner_only, write_atomically
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.runtime.base.notices import show_once
@@ -225,10 +225,10 @@ class History:
         value = os.fsdecode(self._read(self._path(name, "id").read_bytes, b"")).rstrip("\n")
         return "" if "\0" in value else value  # a host that crashes can leave zeros
 
-    def remember(self, name: str, value: str) -> str:
-        """Store ``value`` for later attempts, and return it."""
+    def remember(self, name: str, value: str, *, private: bool = False) -> str:
+        """Store ``value`` for later attempts, and return it.  ``private``: only for this user."""
         if self.in_rank:
-            self._save(self._path(name, "id"), partial(os.fsencode, value))
+            self._save(self._path(name, "id"), partial(os.fsencode, value), private=private)
         return value
 
     def first_start(self) -> datetime:
@@ -319,21 +319,22 @@ class History:
             self.say(f"{self._first_folder} does not respond, so trackers {_WITHOUT_HISTORY}")
         return results[-1]
 
-    def _save(self, path: Path, content: Callable[[], bytes]) -> None:
+    def _save(self, path: Path, content: Callable[[], bytes], *, private: bool = False) -> None:
         with self._lock:
             if path not in self._unwritten:
-                self._files.submit(partial(self._write, path))
+                self._files.submit(partial(self._write, path, private=private))
             self._unwritten[path] = content()
         self._files.flush(_RECORD_S - self._files.delay_s)
 
-    def _write(self, path: Path) -> None:
+    def _write(self, path: Path, *, private: bool) -> None:
         """One write in place and without a sync, which survives the death of the rank."""
         with self._lock:
             data = self._unwritten.pop(path)
         try:
             if not strict_path.exists(path):
                 self._folder.mkdir(parents=True, exist_ok=True)
-            with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+            opener = owner_only if private else partial(os.open, mode=0o666)
+            with open(opener(str(path), os.O_WRONLY | os.O_CREAT), "wb") as file:
                 file.write(data.ljust(os.fstat(file.fileno()).st_size, b"\n"))
         except OSError as error:
             self.say(

@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from ftrain.comms.files.background import FileQueue
+from ftrain.comms.files.withheld import is_plain_value
 from ftrain.runtime.extensions.trackers.history import History, Pending
 from ftrain.runtime.extensions.trackers.logged import now_ms
 from ftrain.runtime.extensions.trackers.server_values import MlflowValues
@@ -32,7 +33,10 @@ def wrap(history: History, module: ModuleType) -> None:
         """MLflow raises if a parameter changes, such as a path with the time in it."""
         first = params.get(run_id, {}).get(key)
         if first is not None and _ADDRESS.sub("", first) != _ADDRESS.sub("", str(value)):
-            history.say(f"MLflow keeps {first!r} as parameter {key!r}, which is now {str(value)!r}")
+            text = f"MLflow keeps {first!r} as parameter {key!r}, which is now {str(value)!r}"
+            if not (is_plain_value(first) and is_plain_value(str(value))):  # the log is stored
+                text = f"MLflow keeps the first value of parameter {key!r}, which has changed"
+            history.say(text)
         return first in (None, str(value))
 
     @around(module.MlflowClient, "create_run")

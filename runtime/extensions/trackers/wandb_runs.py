@@ -120,7 +120,7 @@ def wrap_service(history: History, module: ModuleType) -> None:
 def _remember_config(history: History, reference: weakref.ref[Any]) -> None:
     if (run := reference()) is not None:
         values = {"name": run.name, "config": run.config.as_dict()}
-        history.remember(f"config {run.id}", json.dumps(values, default=str))
+        history.remember(f"config {run.id}", json.dumps(values, default=str), private=True)
 
 
 def _put_back(run: Any, stored: str) -> None:

@@ -148,6 +148,9 @@ def test_a_trainer_resumes_under_attach(stored, tmp_path, warm_imports):
     assert_resumed(stored, tmp_path)
     (check,) = launch.events("resume")
     assert "the class of model" not in check["text"]  # the release had wrapped it in DDP
+    # Its strings, which the release has stored in clear, are unchanged and now withheld.
+    assert "lr_scheduler_type" not in launch.shown
+    assert "'linear'" not in (tmp_path / "run/checkpoints/trainers.json").read_text()
     assert load(tmp_path / "final-0.json")["others"] == [stored_job.STEPS] * 2
 
 

@@ -70,7 +70,7 @@ def test_a_script_has_not_ended_while_its_newest_trainer_is_unfinished(output, t
 def test_the_records_of_a_long_sweep_stay_small():
     settings = {f"setting_{number}": str(number) for number in range(300)}
     identities = (records.Identity(configuration=settings | {"lr": str(n)}) for n in range(200))
-    sweep = [records.Record(identity=one) for one in identities]
+    sweep = [records.Record(identity=one, withholds=True) for one in identities]
     assert len(encoded := records.encode(sweep)) < 16384
     assert records.decode(encoded) == sweep
 

@@ -4,6 +4,7 @@ import io
 import linecache
 import os
 import random
+import shlex
 import sys
 import time
 from contextlib import redirect_stderr
@@ -16,6 +17,7 @@ from ftrain.checkpoint.storage.claim import Claim
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.environment import CONTEXT_VARIABLE, RankContext, TypedCommand, encode_context
 from ftrain.comms.errors import NewStartError
+from ftrain.comms.files.withheld import reveal
 from ftrain.comms.protocol.messages import Formation, RestoreLevel, RestorePlan
 from ftrain.configs.schema import (
     OPTIONAL_FEATURES,
@@ -32,6 +34,7 @@ from ftrain.runtime.extensions.experiment.new_runs import stopped_by_hand, store
 from ftrain.runtime.extensions.experiment.program import PROGRAM
 from ftrain.runtime.integrations import driver
 from ftrain.runtime.integrations.attach import forget_attached
+from ftrain.runtime.script.arguments import withhold_values
 from ftrain.runtime.script.generated import command_digests
 
 UNUSED_FEATURES = tuple(one for one in OPTIONAL_FEATURES if one != "fingerprints")
@@ -50,7 +53,8 @@ class Launched:
     """What came of a launch.  ``found``: the variables of the script's last start."""
 
     found: dict = field(default_factory=dict)
-    shown: str = ""
+    shown: str = ""  # on the terminal
+    logged: str = ""  # what the launcher would store of that, and of a refusal
     refusal: str = ""
     stopped: bool = False
     starts: int = 0
@@ -88,7 +92,8 @@ def launch(script, arguments=(), run="auto", *, overrides=False, by_hand=False, 
         snapshot=SnapshotConfig(enabled=False),
         checkpoint=CheckpointConfig(dir=str(store.directory), override_hyperparameters=overrides),
     )
-    command = TypedCommand("", " ".join([script.name, *arguments]), command_digests(arguments))
+    program = withhold_values(shlex.join([script.name, *arguments]))
+    command = TypedCommand("", program, command_digests(arguments))
     newest = next((one.fence for one in store.versions()), None)
     name = f"launch-{store.survey().fence}-{os.urandom(4).hex()}"
     Claim(store.directory, name).add()
@@ -143,10 +148,12 @@ def _start(script, arguments, context, result, variables):
     except Stopped:
         result.stopped = True
     except ftrain.StateError as error:
-        result.refusal = str(error)
+        result.refusal = reveal(str(error))
+        result.logged += str(error)
     finally:
         set_launcher(None)
-        result.shown += shown.getvalue()
+        result.shown += reveal(shown.getvalue())
+        result.logged += shown.getvalue()
     return True
 
 

@@ -137,7 +137,8 @@ class _Call:
         self._directory.mkdir(parents=True, exist_ok=True)
         entry["result"] = save_result(self._directory, result)
         temporary = self._directory / f"{secrets.token_hex(8)}.new"
-        write_atomically(self._path, encode_tree(entry), temporary)
+        # It names all that the call has tried as a path, which may be a URL with a password.
+        write_atomically(self._path, encode_tree(entry), temporary, private=True)
         announce_result(self._place, entry["result"])
         return copy
 

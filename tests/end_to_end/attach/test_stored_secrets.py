@@ -1,0 +1,90 @@
+"""Made-up secrets, whose names and forms no word list knows, reach a job in every way."""
+
+import os
+
+import pytest
+from framework_runs import FRAMEWORKS
+from launching import launched
+from s3_server import KEY, SECRET
+from stored_texts import MARK, leaks
+
+from ftrain.launch.cli import main
+
+SCRIPT = """
+import argparse, os, signal, lightning as L, torch, wandb, ftrain
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--db")
+parser.add_argument("--epochs", type=int)
+args = parser.parse_args()
+wandb.init(config=vars(args), mode="offline")
+
+@ftrain.cached
+def find(place):
+    return os.path.exists(place)
+
+class Module(L.LightningModule):
+    def __init__(self, db, login):
+        super().__init__()
+        self.save_hyperparameters()
+        self.linear = torch.nn.Linear(4, 1)
+        self.storage = os.environ["STORAGE"]
+
+    def training_step(self, batch, index):
+        if self.global_step == 5 and not os.path.exists("killed"):
+            open("killed", "w").close()
+            os.kill(os.getpid(), signal.SIGKILL)
+        return self.linear(batch).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.05)
+
+find(os.environ["STORAGE"])
+for login in os.environ["LOGINS"].split():
+    torch.manual_seed(0)
+    trainer = L.Trainer(
+        max_epochs=args.epochs, accelerator="cpu", logger=False, enable_checkpointing=False,
+        enable_progress_bar=False, enable_model_summary=False,
+    )
+    trainer.fit(Module(args.db, login), torch.utils.data.DataLoader(torch.randn(64, 4), 8))
+"""
+
+
+@pytest.fixture(autouse=True)
+def _usual_umask():
+    before = os.umask(0o022)
+    yield
+    os.umask(before)
+
+
+@pytest.mark.end_to_end
+def test_no_secret_is_in_the_run_directory_the_bucket_or_a_report(
+    tmp_path, s3, warm_imports, capsys
+):
+    (folder := tmp_path / "job").mkdir()
+    remote = s3.uri("bucket/run").replace("://", f"://{KEY}:{SECRET}@", 1)
+    tokens = "--attach", "--continue", f"checkpoint.remote='{remote}'"
+    tokens += ("notify.command='true MADEUPa'",)
+    env = {"STORAGE": "/MADEUPb/MADEUPc", "LOGINS": "MADEUPd", "WANDB_DIR": str(tmp_path)}
+    # Lightning would print the command if it found srun, and a script's output is its own.
+    env["PYTHONWARNINGS"] = "ignore:The `srun` command"
+    for epochs, db in ((1, "uid=MADEUPe"), (2, "uid=MADEUPf")):
+        options = {"arguments": ["--db", db, f"--epochs={epochs}"], "env": env}
+        with warm_imports(*FRAMEWORKS), launched(folder, SCRIPT, *tokens, **options) as launch:
+            assert launch.wait(200) == 0
+    assert (folder / "killed").exists()
+    assert "--db uid=MADEUPe -> --db uid=MADEUPf" in launch.shown
+    assert "train.py --db uid=MADEUPf --epochs=2\n" in launch.shown  # the command for a new run
+
+    run = str(launch.run_dir)
+    assert main(["report", run, "--html", f"{run}/report.html", "--json"]) == 0
+    main(["status", run, "--json"])
+    assert MARK not in capsys.readouterr().out
+    assert not leaks(launch.run_dir)
+    assert not leaks(s3.folder / "bucket", any_mode=True)
+    shared = [one for one in launch.run_dir.rglob("*") if one.stat().st_mode & 0o004]
+    assert not [one for one in shared if one.is_file() and SECRET.encode() in one.read_bytes()]
+    assert launch.run_dir / "events.jsonl" in shared
+
+    assert main(["report", run]) == 0
+    assert "command: train.py --db uid=MADEUPf" in capsys.readouterr().out
