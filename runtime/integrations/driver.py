@@ -127,6 +127,7 @@ class StepDriver:
         self.accumulation = accumulation_of(environment)  # 0: the trainer's own setting applies
         self._position: WrappedPosition | None = None
         self._dataset: dict[str, Any] = {}  # a summary of the position's
+        self._old_seeds = False  # of the last position, for that in a reloaded loader
         self.saved: dict[str, Any] | None = None  # restored, until resume()
         self.limits: list[Any] = []  # the settings that decide when training ends
         self.attributes: TrainerAttributes | None = None
@@ -163,6 +164,10 @@ class StepDriver:
 
     @position.setter
     def position(self, position: WrappedPosition | None) -> None:
+        if self._position is not None:
+            self._old_seeds = self._position.old_seeds
+        if position is not None:
+            position.old_seeds = self._old_seeds
         self._position, self._dataset = position, summarize(position and position.data)
 
     @property

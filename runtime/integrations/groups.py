@@ -92,7 +92,7 @@ class TrainerGroup:
         if not follows_its_sampler(loader):
             raise unshardable(getattr(loader, "dataset", loader))
         batched = loader.batch_sampler is not None
-        sampler = ResumableSampler(loader.batch_sampler if batched else loader.sampler, 0, batched)
+        sampler = ResumableSampler(loader.batch_sampler if batched else loader.sampler, batched)
         if sampler.seat is None or sampler.seat[0] > self._ranks:
             raise unshardable(sampler.chain[-1])
 

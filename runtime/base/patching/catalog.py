@@ -118,8 +118,9 @@ DATA_LOADER = Feature(
         "torch.utils.data._utils.worker:_generate_state",
         "torch._utils:ExceptionWrapper.reraise",
     ),
-    changes="In the given loader's workers, `_DatasetKind.create_fetcher`, to seed each batch. "
-    "A map-style loader's `_get_iterator` and its fetcher's `fetch`, to name a sample that raises",
+    changes="In the given loader's workers, `_DatasetKind.create_fetcher`, to save and restore "
+    "their generators. A map-style loader's `_get_iterator` and its fetcher's `fetch`, to name a "
+    "sample that raises",
 )
 STATEFUL_LOADER = Feature(
     "resuming a StatefulDataLoader",

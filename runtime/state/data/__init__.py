@@ -28,7 +28,8 @@ Resuming:
 DataLoader workers:
 
 - ``workers.py``: makes the worker processes reproducible.
-- ``worker_signals.py``: keeps them alive when a scheduler signals every process of the job.
+- ``worker_random.py``: saves and restores their random number generators.
+- ``worker_signals.py``: keeps the workers alive when a scheduler signals every process of the job.
 
 Batches that can't be loaded:
 

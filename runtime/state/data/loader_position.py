@@ -16,6 +16,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import starmap
 from typing import Any
 
 import torch
@@ -31,7 +32,7 @@ from ftrain.runtime.state.data.replay import RecordedIterator
 from ftrain.runtime.state.data.sampling import from_torchdata
 from ftrain.runtime.state.data.saved_generators import NOW, SEED
 from ftrain.runtime.state.data.turns import Turn, Turns
-from ftrain.runtime.state.data.workers import Workers, replaced
+from ftrain.runtime.state.data.workers import BatchIndices, Workers, replaced
 from ftrain.runtime.state.data.wrap_around import wrap_around
 from ftrain.runtime.state.random_state import mix
 
@@ -76,6 +77,7 @@ class LoaderPosition(DataPosition):
         super().__init__(loader, seed, rank, world_size, rank_pid)
         self.loader = loader
         self._sampler = self.resharder.sampler
+        self._carry(loader)
 
         # With a seed from the Session, the loader's generators are seeded anew for each epoch.
         self._seed_given = seed is not None and not has_state(loader)
@@ -87,9 +89,7 @@ class LoaderPosition(DataPosition):
         self._turns: Turns | None = None
 
     def _new_resharder(self, workers: Sequence[Workers]) -> LoaderResharder:
-        return LoaderResharder(
-            self.data, self._parts, workers, self._rank, self._world_size, self.seed
-        )
+        return LoaderResharder(self.data, self._parts, workers, self._rank, self._world_size)
 
     # ---- drawing batches
 
@@ -151,12 +151,16 @@ class LoaderPosition(DataPosition):
         if self._iterator is None or self.index not in self._sampler.digests:
             return False
         self._note_order()
+        if self._carried is not None:
+            self._carried.advance()
         self.index += 1
         return True
 
     def _draw(self) -> Any:
         batch = super()._draw()
         self._note_order()
+        if self._carried is not None:
+            self._carried.advance()
         return batch
 
     def _note_order(self) -> None:
@@ -272,16 +276,10 @@ class LoaderPosition(DataPosition):
         sampler = self._sampler
         resharder = self.resharder
         has_shard = resharder.seat is not None
-        sampler.seed = self._group_seed()
         sampler.drawn_order = None
-        if self._seed_given or self._old_epoch or has_shard:
-            self._generators.seed_epoch(
-                self.seed if self.sharded_over_groups else sampler.seed, self.epoch
-            )
-            self._parts.find_generators()
-            # The order has to be taken from the new generators, unless a saved one continues.
-            if not self.index or (saved and "dealt" not in saved):
-                resharder.stretch = resharder.fresh(self.epoch)
+        # The order has to be taken from new generators, unless a saved one continues.
+        if self._seed_epoch() and (not self.index or (saved and "dealt" not in saved)):
+            resharder.stretch = resharder.fresh(self.epoch)
         if self._old_epoch and saved and "began" not in saved:
             self._repeat_old_start(saved)
         stretch = resharder.stretch
@@ -307,10 +305,22 @@ class LoaderPosition(DataPosition):
 
         if not self.index and not has_shard:
             return self._iterate(entries)
-        replayed_entries = entries()
         # The loader draws its workers' seed, which must not disturb the replayed generators.
-        with replaced(loader, generator=torch.Generator().manual_seed(sampler.seed % 2**63)):
+        generator = (loader.generator or torch.default_generator).clone_state()
+        if self.old_seeds:
+            generator = torch.Generator().manual_seed(self._group_seed() % 2**63)
+        replayed_entries = entries()
+        with replaced(loader, generator=generator):
             return self._iterate(lambda: replayed_entries)
+
+    def _seed_epoch(self) -> bool:
+        """Gives the loader and its samplers the epoch's generators, if ftrain seeds them at all."""
+        if not (self._seed_given or self._old_epoch or self.resharder.seat is not None):
+            return False
+        seed = self.seed if self.sharded_over_groups else self._group_seed()
+        self._generators.seed_epoch(seed, self.epoch)
+        self._parts.find_generators()
+        return True
 
     def _repeat_old_start(self, saved: dict[str, Any]) -> None:
         """Reproduces the sample order when resuming ``saved``, a position that ftrain 0.1.0 saved.
@@ -337,9 +347,8 @@ class LoaderPosition(DataPosition):
         def supply() -> Iterator[Any]:
             nonlocal sampler_started
             sampler_started = True
-            seeded = loader.num_workers > 0
             indexes = self.index if turns is None else iter(lambda: turns.newest, None)
-            return sampler.numbered(entries(), self.epoch, indexes, seeded=seeded)
+            return self._for_workers(sampler.numbered(entries(), indexes))
 
         # The script may have saved or loaded the state of torchdata's loader, which must not apply.
         if has_state(loader):
@@ -354,8 +363,22 @@ class LoaderPosition(DataPosition):
             )
         return iterator
 
+    def _for_workers(self, numbered: Iterator[tuple[int, Any]]) -> Iterator[Any]:
+        """Turns (index, entry) pairs into entries that tell a worker which numbers to draw."""
+        entries = (entry for _, entry in numbered)
+        if self._carried is None or not self.loader.num_workers:
+            return entries
+        if self.old_seeds:
+            seed, epoch = self._group_seed(), self.epoch
+            return (BatchIndices(entry, mix(seed, epoch, index)) for index, entry in numbered)
+        # The workers count the batches that they load, which are fewer than the steps under turns.
+        carrying = self._carried.carrying(enumerate(entries, self._carried.consumed))
+        return starmap(BatchIndices, carrying)
+
     def _start_idle(self, workers: Workers) -> None:
         if workers.loader is self.loader:
+            if not self.old_seeds:
+                self._seed_epoch()  # the workers' seed comes from the loader's generator
             self._iterate(lambda: iter(()))
 
     def _close(self) -> None:

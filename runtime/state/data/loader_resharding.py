@@ -37,7 +37,6 @@ class LoaderResharder(Resharder):
         workers: Sequence[Workers],
         rank: int,
         world_size: int,
-        seed: int,
     ) -> None:
         super().__init__(loader, parts, workers, rank, world_size)
 
@@ -45,7 +44,7 @@ class LoaderResharder(Resharder):
         batched = loader.batch_sampler is not None
         self.sampler_attribute = "batch_sampler" if batched else "sampler"
         script_sampler = getattr(loader, self.sampler_attribute)
-        self.sampler = ResumableSampler(script_sampler, seed, batched, world_size)
+        self.sampler = ResumableSampler(script_sampler, batched, world_size)
 
         # How the script shards the data inside one replica group.  Ranks that share a batch, as
         # with tensor parallelism, have the same shard.

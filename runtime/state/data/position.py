@@ -59,6 +59,7 @@ from ftrain.runtime.state.data.saved_position import (
     replace_generators,
 )
 from ftrain.runtime.state.data.turns import Turn
+from ftrain.runtime.state.data.worker_random import WorkerRandom
 from ftrain.runtime.state.data.workers import Workers, has_worker_processes
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import mix, random_state, set_random_state
@@ -74,8 +75,8 @@ class DataPosition:
 
     Args:
         data: the iterable, or None if the steps have no batches.
-        seed: decides the order of a loader and its workers' random numbers.  With None, the order
-            is that of plain PyTorch, and the workers' seeds follow from torch's initial seed.
+        seed: decides the order of a loader and its workers' random numbers.  With None, both are
+            those of plain PyTorch.
         rank, world_size: this rank's place in its replica group.
         rank_pid: the rank's process id.  A loader's workers end when that process does.
     """
@@ -89,6 +90,8 @@ class DataPosition:
     dataset_changed = False
     # This replica group skips the current step, which other groups train.
     idle = False
+    # The run began under a release that seeded the workers itself; see ``saved_position.py``.
+    old_seeds = False
 
     # Whether the ``state_dict`` of ``data`` itself is saved, besides those of the parts in it.
     _uses_root_state = True
@@ -122,6 +125,8 @@ class DataPosition:
         }
         self._in_process_loaders = [*filter(loads_in_process, self._parts.parts.values())]
         self._warned_of_workers = False
+        # The generators of the workers whose batches this position numbers; see ``_carry``.
+        self._carried: WorkerRandom | None = None
 
         # The seeds as the script has set them up.  Ranks with equal ``_seeding`` are seeded alike.
         self.seed = torch.initial_seed() % 2**63 if seed is None else seed
@@ -376,11 +381,13 @@ class DataPosition:
     def state(self) -> dict[str, Any]:
         """Returns the position at this step boundary.  ``saved_position.py`` lists its entries."""
         resharding = self.resharder.record(self.index)
+        workers = {name: one.random.state() for name, one in self._workers.items()}
         return {
             **(self._to_replay or self._progress()),
             "epoch": self.epoch,
             "index": self.index,
             "seed": self.seed,
+            "worker_random": None if self.old_seeds else workers,
             "dealt": resharding["dealt"],
             "previous": self._previous.state,
             "ran_out": self._previous.ran_out,
@@ -425,6 +432,9 @@ class DataPosition:
         self._iterator = None
         self._recorded = None
         self._entered = False
+        self.old_seeds = state.get("worker_random") is None
+        for name, workers in self._workers.items():
+            workers.random.load((state.get("worker_random") or {}).get(name))
 
         saved = {"at": self.index, **state}
         self._loaded = state
@@ -473,6 +483,7 @@ class DataPosition:
         if not length or self._has_cursor:
             return "; no batch is skipped, so the script has to restore the position of its data"
         self.index = index
+        self._abandon_worker_random()
         self._set_epoch()
         self.resharder.stretch = self.resharder.fresh(self.epoch)
         text = f", with batch {index} of epoch {self.epoch}"
@@ -695,34 +706,77 @@ class DataPosition:
         self._to_replay = None
         self._old_epoch = None
         self.resharder.reset()
+        for workers in self._workers.values():
+            workers.random.end_epoch(persistent=workers.loader.persistent_workers)
 
     # ---- DataLoader workers
+
+    def _carry(self, loader: Any) -> None:
+        """Makes this position carry the generators of the map-style ``loader``'s workers, if any.
+
+        The subclass then passes the loader's entries through ``_carried``, and advances that.
+        """
+        for workers in self._workers.values():
+            if workers.loader is loader:
+                workers.carries = True
+                self._carried = workers.random
+
+    def _replayed_batches(self) -> int | None:
+        """How many batches the next iterator's workers count before the position's.
+
+        None: the iterator's first batch is that of the position.
+        """
+        return None
+
+    def _abandon_worker_random(self) -> None:
+        for workers in self._workers.values():
+            workers.random.abandon()
 
     @contextmanager
     def _starting_workers(self) -> Iterator[None]:
         """Passes the epoch and any saved seed to the DataLoader workers that start in the block.
 
-        On entry it also seeds the streaming libraries, and starts persistent workers in two cases.
-        That start leaves all generators unchanged.
+        On entry it also seeds the streaming libraries, and starts persistent workers in three
+        cases.  That start leaves all generators unchanged.
 
         - The epoch is being replayed, and its workers were already running when it first began.
         - The script has started workers itself.  Those are ended and replaced.
+        - The running workers would get each other's first batches.  Those are replaced too.
         """
         saved = self._to_replay or {}
-        base_seeds = saved.get("workers", {})
         old_epoch = self._old_epoch
         epoch = 0 if old_epoch else self.epoch
         all_workers = {} if old_epoch and old_epoch.uses_own_state else self._workers
         self._parts.seed_libraries(mix(self.seed, self._replica_group, self._rank), epoch)
         with watching(self._in_process_loaders), ExitStack() as stack:
             for name, workers in all_workers.items():
-                stack.enter_context(workers.starting(epoch, base_seeds.get(name, -1)))
+                base_seed, first = self._claim(workers, saved.get("workers", {}).get(name, -1))
+                if misplaced := workers.drop_misplaced(first):
+                    base_seed = workers.base_seed
+                stack.enter_context(workers.starting(epoch, base_seed, first))
                 # Starting workers draws random numbers, which reusing persistent ones does not.
                 reused = name in (saved.get("began") or {}).get("running", ())
-                if workers.drop_foreign() or (reused and not workers.running):
+                if misplaced or workers.drop_foreign() or (reused and not workers.running):
                     with self._parts.keeping_random():
                         self._start_idle(workers)
             yield
+
+    def _claim(self, workers: Workers, base_seed: int) -> tuple[int, int]:
+        """Returns the base seed of the next iterator's workers, and which one has its first batch.
+
+        ``base_seed`` is the saved one, or -1.  It does not apply if their numbers begin anew.
+        """
+        workers.old_seeds = self.old_seeds
+        replayed = self._replayed_batches() if workers.carries else None
+        random, count = workers.random, workers.loader.num_workers
+        salt = mix(self.epoch, self.index)
+        anew = random.claim(count, self._place, self._replica_group, salt, replayed)
+        if self.old_seeds or not (workers.carries and count):
+            return base_seed, 0
+        # Persistent workers keep their ids for later epochs, so they take others only if they must.
+        keep_ids = workers.loader.persistent_workers and not random.needs_origins
+        first = 0 if keep_ids or replayed is not None else random.consumed % count
+        return -1 if anew else base_seed, first
 
     def _start_idle(self, workers: Workers) -> None:
         """Starts persistent workers without giving them batches to load."""
@@ -773,9 +827,13 @@ class DataPosition:
         reseeded = with_seeds(self._loaded, seeds, self._parts)
         self.seed = reseeded["seed"]
         replace_generators(self._to_replay, reseeded, self._seeding)
-        # The replay of the previous epoch loads a seed too.
+        self._abandon_worker_random()
+        # The replay of the previous epoch loads a seed and the workers' generators too.
         if self._previous.state is not None:
-            self._previous.state = self._previous.state | {"seed": self.seed}
+            self._previous.state = self._previous.state | {
+                "seed": self.seed,
+                "worker_random": None if self.old_seeds else {},
+            }
         self._parts.set_random(reseeded["generators"])
         # The replay can't reproduce the saved rank's last batch from another seed.
         self.dataset_changed |= any(key.startswith(ORDER) for key in seeds)
@@ -852,11 +910,16 @@ class DataPosition:
     def load_from_peer(self, state: dict[str, Any]) -> None:
         """Goes to the epoch and index in ``state``, the saved position of another replica group.
 
-        - If the groups divide each epoch among themselves, all of ``state`` is loaded.
+        - If the groups divide each epoch among themselves, all of ``state`` is loaded.  A group
+          that is at that position already keeps the random numbers of its own workers.
         - Otherwise this group keeps its own seed, generators and loader state, and skips to that
           index in its own data.  Rank 0 warns if both groups' generators have the same seeds.
         """
         if self.sharded_over_groups or self.data is None:
+            is_there = (state["epoch"], state["index"]) == (self.epoch, self.index)
+            if self._workers and is_there and state.get("worker_random") is not None:
+                own = self.state()
+                state = state | {key: own.get(key, {}) for key in ("workers", "worker_random")}
             self.load(state)
             return
         if self._parts.generators() and state.get("seeding") == self._seeding and not self._rank:

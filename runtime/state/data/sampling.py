@@ -26,18 +26,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from ftrain.runtime.state.random_state import mix
-
 _EXACT_LENGTHS = {"builtins", "torch", "torchdata", "accelerate", "transformers", "lightning"}
-
-
-@dataclass(frozen=True, slots=True)
-class BatchIndices:
-    """What a sampler yielded for one batch, on its way to a worker, with the worker's seed."""
-
-    indices: Any
-    seed: int = 0
-    defers_error: bool = False  # see failed_batches.py
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,13 +199,12 @@ class _Seat:
 class ResumableSampler:
     """Replaces a loader's sampler in its iterator, to start mid-epoch, also under another layout.
 
-    ``inner`` is that sampler, a batch sampler if ``batched``.  Batch seeds derive from ``seed``.
+    ``inner`` is that sampler, a batch sampler if ``batched``.
     ``world_size`` ranks share the samples, unless ``inner`` tells otherwise.
     """
 
-    def __init__(self, inner: Any, seed: int, batched: bool, world_size: int = 1) -> None:
+    def __init__(self, inner: Any, batched: bool, world_size: int = 1) -> None:
         self.inner = inner
-        self.seed = seed
         self.digests: dict[int, str] = {}
         self.chain = _chain(inner)  # the user's samplers, outermost first
         self._batcher: BatchSampler | None = inner if _iterates_as(inner, BatchSampler) else None
@@ -383,9 +371,9 @@ class ResumableSampler:
         return _order(self._source) == order
 
     def numbered(
-        self, entries: Iterator[Any], epoch: int, start: int | Iterator[int], *, seeded: bool
-    ) -> Iterator[Any]:
-        """Note each entry's digest; ``seeded``: add the seed for the worker that loads it.
+        self, entries: Iterator[Any], start: int | Iterator[int]
+    ) -> Iterator[tuple[int, Any]]:
+        """Note each entry's digest, and yield it after its index in the epoch.
 
         ``start``: the first entry's index in the epoch, or each one's.
         """
@@ -393,7 +381,7 @@ class ResumableSampler:
         indexes = count(start) if isinstance(start, int) else start
         for entry, index in zip(entries, indexes, strict=False):
             self.digests[index] = xxhash.xxh3_64_hexdigest(repr(entry).encode())
-            yield BatchIndices(entry, mix(self.seed, epoch, index)) if seeded else entry
+            yield index, entry
 
 
 def skipped(iterator: Iterator[Any], count: int) -> Iterator[Any]:

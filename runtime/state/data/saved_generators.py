@@ -55,8 +55,13 @@ def with_seeds(
         "generators": generators | _seeded(generators, NOW, seeds, parts),
     }
     changed = _seeded(_order(state), ORDER, seeds, parts)
-    # Without their saved seeds, a stream's workers get the ones that the replay draws.
-    found["workers"] = {} if changed else state.get("workers", {})
+    # Workers get the seed that the replay draws, if the generator that it comes from has a new one.
+    own = parts.generators()
+    found["workers"] = {
+        loader: base_seed
+        for loader, base_seed in state.get("workers", {}).items()
+        if (f"{loader}.generator" if f"{loader}.generator" in own else "torch") not in changed
+    }
     if began := state.get("began"):
         found["began"] = began["random"] | changed
     if record := state.get("recorded"):

@@ -12,6 +12,9 @@ A saved position is a dict.  States of earlier releases lack some of its entries
 - ``recorded``: what is needed to rebuild the epoch's iterator; see ``replay.py``.
 - ``generators``, ``states``: the states of the parts' own generators, and the parts' state dicts.
 - ``workers``: the base seed of each loader's workers.
+- ``worker_random``: the generators in each loader's workers; see ``worker_random.py``.  Without
+  it the run has *old seeds*, and keeps them to its end: releases up to 0.7.0 seeded a worker for
+  each batch, or a persistent one for each epoch, whatever its ``worker_init_fn`` had done.
 - ``place``, ``seeding``: the rank and world size that saved it, and a digest of that rank's seeds.
 - ``previous``, ``ran_out``: see :class:`PreviousEpoch`.
 - ``dealt``, ``split``, ``remainder``: see ``resharding.py``.

@@ -36,10 +36,10 @@ from ftrain.runtime.state.data.position import DataPosition
 from ftrain.runtime.state.data.repeats import repeat_notice
 from ftrain.runtime.state.data.replay import RELOADED_MAX, RecordedIterator
 from ftrain.runtime.state.data.resharding import Progress, Resharder
-from ftrain.runtime.state.data.sampling import BatchIndices, ResumableSampler, Stretch, skipped
+from ftrain.runtime.state.data.sampling import ResumableSampler, Stretch, skipped
 from ftrain.runtime.state.data.shard_split import is_split_again
 from ftrain.runtime.state.data.shuffle_order import ShuffleOrder
-from ftrain.runtime.state.data.workers import Workers, replaced
+from ftrain.runtime.state.data.workers import BatchIndices, Workers, replaced
 from ftrain.runtime.state.random_state import mix
 
 _RELOADED = 3  # batches: the first, the last consumed one, and the draw that prefetched that
@@ -93,7 +93,8 @@ class WrappedPosition(DataPosition):
         if self._loader is not None:
             self._slot = "sampler" if loader.batch_sampler is None else "batch_sampler"
             inner = getattr(loader, self._slot)
-            self._sampler = ResumableSampler(inner, self.seed, self._slot != "sampler")
+            self._sampler = ResumableSampler(inner, self._slot != "sampler")
+            self._carry(loader)
         self._gap = 0  # sampler entries after the first that the next iterator leaves out
         # The framework may change samplers between iter() and the first next().
         self._at_first_draw: Encoded | None = None
@@ -233,6 +234,8 @@ class WrappedPosition(DataPosition):
             return False
         self._failed = None
         self._passed.append(self.index)
+        if self._carried is not None:
+            self._carried.advance()
         self.index += 1
         return True
 
@@ -240,6 +243,8 @@ class WrappedPosition(DataPosition):
         batch = super()._draw()
         if self._failed is not None:
             self._failed.reraise()
+        if self._carried is not None:
+            self._carried.advance()
         return batch
 
     def _close(self) -> None:
@@ -274,8 +279,17 @@ class WrappedPosition(DataPosition):
     def _new_iterator(self, saved: dict[str, Any]) -> Iterator[Any]:
         self._at_first_draw, self._gap = saved.get("first_draw"), 0
         if self._may_skip() and not saved.get("recorded"):  # after adopt(), in mid-epoch
-            self._gap = max(0, self.index - self.resharder.stretch.since - _RELOADED)
+            self._gap = self._gap_before(self._replayed_batches())
         return self._replay(_Replay(self, self._parts, self._may_skip()), saved)
+
+    def _replayed_batches(self) -> int:
+        return self.index - self.resharder.stretch.since
+
+    def _gap_before(self, consumed: int) -> int:
+        """The gap in a replay of ``consumed`` batches.  Each later batch keeps its worker."""
+        assert self._loader is not None
+        gap = max(0, consumed - _RELOADED)
+        return gap - gap % max(1, int(self._loader.num_workers))
 
     def _known_length(self) -> int:
         return self._sampler.known_length() if self._sampler is not None else 0
@@ -315,15 +329,22 @@ class WrappedPosition(DataPosition):
 
     def _entries(self, start: int, gap: int) -> Iterator[Any]:
         assert self._sampler is not None
-        # On more ranks the entries' numbers go back, and their seeds must not come again.
-        resized_at = [self.resharder.stretch.since] if self.resharder.stretch.since else []
-        seed = mix(self.seed, self._rank, self.epoch, *resized_at) if self._workers else None
         entries = iter(self._sampler.inner)
         if self._order is not None and self._order.state and self.resharder.stretch.since > 0:
             entries = self._order.repeated(entries)
         elif self._order is not None:
             entries = self._order.recorded(entries)
-        return _kept(entries, start, gap, seed, defers=self._defers)
+        numbered = _kept(entries, start, gap)
+        if self._carried is None:
+            return (entry for _, entry in numbered)
+        defers = self._defers
+        if self.old_seeds:
+            # On more ranks the entries' numbers go back, and their seeds must not come again.
+            resized_at = [self.resharder.stretch.since] if self.resharder.stretch.since else []
+            seed = mix(self.seed, self._rank, self.epoch, *resized_at)
+            return (BatchIndices(entry, mix(seed, start + n), defers) for n, entry in numbered)
+        carrying = self._carried.carrying(numbered, reloaded=1)
+        return (BatchIndices(entry, carry, defers) for entry, carry in carrying)
 
     @contextmanager
     def _intercepting(self, entries: Callable[[], Iterator[Any]]) -> Iterator[None]:
@@ -536,6 +557,12 @@ class _Replay(RecordedIterator):
 
     def resume(self, record: Mapping[str, Any]) -> bool:
         position = self._position
+        carried = None if position.old_seeds else position._carried
+        # With new numbers, as for another number of workers, the last batch can't be compared.
+        return self._resume(record) or (carried is not None and not carried.repeats_last)
+
+    def _resume(self, record: Mapping[str, Any]) -> bool:
+        position = self._position
         # If the last draw used random numbers too, the RNG states of two draws would get mixed.
         if "prefetch" in record and not record["last"]["random"]:
             self._adopt(record)
@@ -543,10 +570,10 @@ class _Replay(RecordedIterator):
                 self._draws[record["consumed"] - 1] = record["last"]
                 return True
         if self._may_skip and record["consumed"] > _RELOADED and not record.get("kept"):
-            position._gap = record["consumed"] - _RELOADED
+            position._gap = position._gap_before(record["consumed"])
             reproduced = super().resume(record)
             position._gap = 0
-            # The batches of workers depend on no earlier one.
+            # The workers' generators are carried, so a batch depends on no earlier one.
             if reproduced or position._workers or position.dataset_changed:
                 return reproduced
         return super().resume(record)
@@ -587,15 +614,12 @@ def _has_one_order(loader: Any, world_size: int) -> bool:
     return kinds in _ONE_ORDER or (world_size == 1 and kinds in _ONE_RANKS_ORDER)
 
 
-def _kept(
-    entries: Iterable[Any], start: int, gap: int, seed: int | None, *, defers: bool
-) -> Iterator[Any]:
+def _kept(entries: Iterable[Any], start: int, gap: int) -> Iterator[tuple[int, Any]]:
     """Yield sampler entry number ``start``, skip the next ``gap`` entries, and yield the rest.
 
-    For example, ``start=2, gap=3`` yields the entries 2, 6, 7 and so on.  With a ``seed``, each
-    entry is wrapped in a ``BatchIndices``.  That gives the loader's worker a seed for this batch,
-    and tells it whether to defer an error in loading (``defers``).
+    For example, ``start=2, gap=3`` yields the entries 2, 6, 7 and so on.  Each comes after its
+    distance from ``start``.
     """
-    for number, entry in enumerate(entries):
-        if number == start or number > start + gap:
-            yield entry if seed is None else BatchIndices(entry, mix(seed, number), defers)
+    for number, entry in enumerate(entries, -start):
+        if number == 0 or number > gap:
+            yield number, entry

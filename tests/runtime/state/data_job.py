@@ -56,8 +56,12 @@ def differs_from_plain(case):
     """The differences that docs/reference/data.md lists: seeds and epochs inside workers."""
     if case.source in STREAMS:
         return case.persistent
-    noisy = case.workers and case.dataset in ("noisy", "own_rng")
-    return bool(noisy or (case.persistent and case.dataset == "nested"))
+    noisy = case.dataset in ("noisy", "own_rng")
+    replayed = case.loader == "wrapped"
+    unused_batches = case.peek or "break" in case.loop
+    return case.persistent and (
+        case.dataset == "nested" or (noisy and (replayed or unused_batches))
+    )
 
 
 def build_data(case):

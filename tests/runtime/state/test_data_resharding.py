@@ -29,7 +29,6 @@ from torch.utils.data import (
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.data.position import DataPosition
-from ftrain.runtime.state.random_state import mix, random_state, seed_everything, set_random_state
 
 SEED = 7
 
@@ -249,7 +248,7 @@ class Drawn(Dataset[Any]):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("persistent", [False, True])
-def test_workers_draw_from_the_seed_of_their_batch(persistent: bool) -> None:
+def test_workers_with_one_seed_stay_alike_and_repeat_no_numbers(persistent: bool) -> None:
     def ranks(world: int, batch: int, state: dict[str, Any] | None = None) -> Ranks:
         return Ranks(
             [
@@ -269,21 +268,19 @@ def test_workers_draw_from_the_seed_of_their_batch(persistent: bool) -> None:
 
     seen = []
     state = None
-    index = 0
-    outside = random_state()
+    numbers = []
     for world, batch, steps in [(2, 3, 4), (3, 2, 2), (1, 4, 6)]:  # 24 + 12 + 24 samples
         now = ranks(world, batch, state)
         for _ in range(steps):
             samples = now.step()
             seen += [sample for sample, _ in samples]
-            seed_everything(mix(SEED, 0, index))
-            drawn = [int(torch.randint(0, 10**6, ()).item()) for _ in range(batch)]
+            drawn = [number for _, number in samples[:batch]]
             assert [number for _, number in samples] == drawn * world
-            index += 1
+            numbers += drawn
         assert now.epoch == 0
         state = now.state()
-    set_random_state(outside)
     assert sorted(seen) == list(range(60))
+    assert len(set(numbers)) == len(numbers) == 12 + 4 + 24
 
 
 def unbatched(world: int, rank: int) -> DataLoader[Any]:
