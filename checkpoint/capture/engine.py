@@ -154,6 +154,8 @@ class CaptureEngine:
         open_block: provides the memory of frozen blocks.  None: use no block.
         needs_memory: treat a lack of memory as an error for every snapshot.
         local_ranks: how many ranks share this node's cores.
+        distrust: returns why the tensors may have wrong values, or "".  The capture thread calls it
+            once the GPUs have reached the boundary, and skips the snapshot for that reason.
     """
 
     def __init__(
@@ -169,6 +171,7 @@ class CaptureEngine:
         open_block: OpenBlock | None = None,
         needs_memory: bool = False,
         local_ranks: int = 1,
+        distrust: Callable[[], str] = str,
     ) -> None:
         self._slots = slots
         self._identity_of = identity_of
@@ -178,6 +181,7 @@ class CaptureEngine:
         self._guarded = compare
         self._needs_memory = needs_memory
         self._note = on_note
+        self._distrust = distrust
 
         # The capture thread calls this with the step and the complete image, just before it seals.
         # If the callback raises an FtrainError, the snapshot is abandoned.
@@ -685,10 +689,13 @@ class CaptureEngine:
         The header allows a surviving rank to finish the image.  So this first waits for what the
         GPUs produce at the boundary: eager copies, non-sharded state and checksums.
         """
-        if job.writer.declared:
-            return True
         if job.ready is not None:
             job.ready.synchronize()
+        if reason := self._distrust():
+            self._abandon(job, reason)
+            return False
+        if job.writer.declared:
+            return True
         small = None if job.late is None else bytes(job.late)
         with self._lock:
             if not self._is_wanted(job):

@@ -100,7 +100,7 @@ def server_environment(
     # So does Arrow's allocator, which `datasets` and pandas load.
     limits["JE_ARROW_MALLOC_CONF"] = base.get("JE_ARROW_MALLOC_CONF", "background_thread:false")
     # Both values end a rank after an NCCL error or timeout.  But torchrun's 1 first aborts the
-    # communicator, so the rank trains on with wrong values, and could seal a snapshot of them.
+    # communicator, so the rank trains on with wrong values, and may write them to its own files.
     if base.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1") == "1":
         base = {**base, "TORCH_NCCL_ASYNC_ERROR_HANDLING": "3"}
     base = {"PYTHONHASHSEED": "0", **base}  # sets of strings keep their order in a new server

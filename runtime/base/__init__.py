@@ -11,7 +11,8 @@ The runtime can't import the launcher, and reaches it through ``rank_process.py`
 - ``notices.py``: warnings that may come before a Session exists.
 - ``unchecked.py``: words for the checks that a launch has turned off.
 - ``own_steps.py``: the steps that messages name, which each run and trainer counts from 0.
-- ``process_group.py``: backends, agreement between ranks, and recognizing a peer's failure.
+- ``process_group.py``: backends, the store, aborted collectives, and recognizing a peer's failure.
+- ``agreement.py``: small decisions of all ranks, which need no collective.
 - ``collective_kernels.py``: intercepts collectives with kernels on torch's ``c10d`` operators.
 - ``nccl_retries.py``: NCCL's retry time, which ``recovery/protocol/timeouts.py`` adds to timeouts.
 - ``patching/``: the registry of all that ftrain changes in the process.

@@ -1,17 +1,20 @@
-"""What ftrain needs of torch.distributed: backends, agreement between ranks, a peer's failure."""
+"""What ftrain needs of torch.distributed: backends, the store, and failed collectives."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 
-from ftrain.checkpoint.device import StreamEvents, copy_to_host, rank_gpu
+from ftrain.checkpoint.device import StreamEvents, cuda_in_use, rank_gpu
 from ftrain.comms.errors import PeerLostError
 from ftrain.comms.protocol.error_classes import ErrorClass, classify_exception
+
+_ANY_GPU = torch.device("cuda")
 
 replacements: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # after a recovery in place
 
@@ -54,64 +57,47 @@ def is_observable(group: dist.ProcessGroup, device: torch.device) -> bool:
 
 
 def collective_device() -> torch.device:
-    """Where the tensors of ftrain's own collectives in the default group belong."""
+    """Where the default group takes a collective's tensors: on the CPU, if it can."""
     found = backends()
     return rank_gpu() if "cuda" in found and "cpu" not in found else torch.device("cpu")
 
 
 def group_store() -> tuple[Any, int]:
     """The default group's current store and its number of ranks; no store without other ranks."""
-    if Agreement().lone or "fake" in backends().values():
+    if not dist.is_initialized() or dist.get_world_size() == 1 or "fake" in backends().values():
         return None, 1
     return current_group(dist.group.WORLD).get_group_store(), dist.get_world_size()
 
 
-class Agreement:
-    """Small decisions of all ranks; each call is a collective of the default group."""
+def group_timeout_s() -> float:
+    """For how long a collective of the default group waits for a rank."""
+    try:
+        backend = backend_for(current_group(dist.group.WORLD), collective_device())
+        return float(backend.options._timeout.total_seconds())
+    except RuntimeError, AttributeError:  # another backend than gloo and NCCL
+        return dist.default_pg_timeout.total_seconds()
 
-    @property
-    def lone(self) -> bool:
-        """Whether there is no other rank."""
-        return not dist.is_initialized() or dist.get_world_size() == 1
 
-    @property
-    def waits_for_gpu(self) -> bool:
-        """Whether a result arrives only after the kernels that are enqueued on the GPU."""
-        return not self.lone and collective_device().type == "cuda"
+def aborted_collective() -> str:
+    """Why the GPU's results so far can't be trusted; "" if they can.  Any thread may ask.
 
-    def share(self, numbers: list[int]) -> list[int]:
-        """Rank 0's numbers, on every rank."""
-        return self._start(numbers, lambda tensor: dist.broadcast(tensor, 0))()
+    With ``TORCH_NCCL_ASYNC_ERROR_HANDLING`` 1 or 2, NCCL's watchdog aborts a failed collective, and
+    the script runs on with whatever its tensors hold.  The watchdog records the error before that.
+    """
+    if not (cuda_in_use() and dist.is_initialized()):
+        return ""
+    for group in map(current_group, list(dist.distributed_c10d._world.pg_map)):
+        with suppress(RuntimeError, AttributeError):  # it has no backend that records errors
+            if (error := backend_for(group, _ANY_GPU).get_error()).name != "SUCCESS":
+                return f"NCCL operation failed in the group {group.group_desc} ({error.name})"
+    return ""
 
-    def most(self, numbers: list[int]) -> list[int]:
-        """The elementwise maximum of all ranks' numbers."""
-        return self.start_most(numbers)()
 
-    def start_most(self, numbers: list[int]) -> Callable[[], list[int]]:
-        """:meth:`most` without waiting for a GPU; the returned function waits for the result."""
-        return self._start(numbers, lambda tensor: dist.all_reduce(tensor, dist.ReduceOp.MAX))
-
-    def everyone(self, well: bool) -> bool:
-        """Whether all ranks passed True."""
-        return self.most([int(not well)]) == [0]
-
-    def _start(
-        self, numbers: list[int], collective: Callable[[torch.Tensor], object]
-    ) -> Callable[[], list[int]]:
-        if self.lone:
-            return lambda: numbers
-        device = collective_device()
-        tensor = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-        tensor = tensor.to(device, non_blocking=True)
-        collective(tensor)
-        result = copy_to_host(tensor)
-        arrived = StreamEvents([device] if tensor.is_cuda else [])
-
-        def wait() -> list[int]:
-            arrived.synchronize()
-            return [int(number) for number in result.tolist()]
-
-        return wait
+def raise_if_aborted(gpus: Iterable[torch.device] = ()) -> None:
+    """Raise the error of an :func:`aborted_collective`, once ``gpus`` have done their work."""
+    StreamEvents(gpus).synchronize()
+    if reason := aborted_collective():
+        raise dist.DistBackendError(reason)
 
 
 def peer_failed(error: BaseException) -> bool:

@@ -16,7 +16,7 @@ import xxhash
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.state.data.loader_position import follows_its_sampler
 from ftrain.runtime.state.data.sampling import ResumableSampler
 from ftrain.runtime.state.tensors.tensor_parts import parts_of

@@ -36,7 +36,7 @@ from ftrain.runtime.step.backends.snapshots import Backend, SnapshotBackend
 from ftrain.runtime.step.budget.stalls import timed
 from ftrain.runtime.step.generation import Generation, note
 from ftrain.runtime.step.loop_settings import LoopSettings
-from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.step.monitor.collective_count import collectives_enqueued
 from ftrain.runtime.step.monitor.labels import labelled
 from ftrain.runtime.step.observers.announcer import Announcer
 from ftrain.runtime.step.protocol.boundaries import Boundaries

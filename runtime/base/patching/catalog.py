@@ -203,10 +203,14 @@ OPTIMIZER_SIZE = Feature(
 )
 COLLECTIVE_COUNT = Feature(
     "counting collectives",
-    ("torch.distributed.distributed_c10d:_get_default_group", _SEQUENCE, _END_COALESCING),
+    (
+        *("torch.distributed.distributed_c10d:_get_default_group", _SEQUENCE, _END_COALESCING),
+        *_each("threading:", "_active _MainThread _DummyThread"),
+    ),
     "a rank that skips a collective is not detected, and its snapshots are trusted",
-    changes="`ProcessGroup.send`, `recv`, `recv_anysource` and `_end_coalescing`, to leave "
-    "transfers out: a snapshot is kept only if all ranks have made the same collectives",
+    changes="The collectives, sends and receives of `ProcessGroup`, and its `_end_coalescing`, to "
+    "leave out transfers and the calls of the script's threads: a snapshot is kept only if all "
+    "ranks have made the same collectives",
 )
 OWN_SAVES = Feature(
     "protecting a script's own checkpoints",

@@ -19,8 +19,9 @@ from ftrain.checkpoint.capture.checksums import checksum
 from ftrain.comms.protocol.phases import Phase
 from ftrain.recovery.protocol.audit import Auditor, Outcome, Run, Verdict
 from ftrain.runtime.base import rank_process
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.base.own_steps import own_step
-from ftrain.runtime.base.process_group import Agreement, peer_failed
+from ftrain.runtime.base.process_group import peer_failed
 from ftrain.runtime.extensions.checks.step_trace import computed_digests
 from ftrain.runtime.extensions.numerics.backward import (
     add_listener,

@@ -17,10 +17,10 @@ from ftrain.comms.errors import FtrainError, NumericsError
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import FailureKind
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.catalog import NAN_ORIGIN
 from ftrain.runtime.base.patching.switches import is_on
-from ftrain.runtime.base.process_group import Agreement
 from ftrain.runtime.extensions.numerics.buffers import BufferWatch
 from ftrain.runtime.extensions.numerics.origin import LocalValues, any_not_finite
 from ftrain.runtime.extensions.numerics.suspects import SuspectUpdates

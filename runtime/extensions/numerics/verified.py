@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ftrain.comms.protocol.messages import RestorePlan
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl
 

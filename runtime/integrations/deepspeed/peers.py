@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore  # type: ignore[attr-defined]
 
 from ftrain.comms.errors import PeerLostError, UsageError
-from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.integrations.deepspeed.tags import TagFile
 
 _LOOK_EVERY_S = 0.02, 0.5  # at first, and at most: a tenth of the time waited in between

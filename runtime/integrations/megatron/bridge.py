@@ -11,10 +11,10 @@ import inspect
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from ftrain.comms.errors import SessionError
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.base.notices import notice, show_once
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.integrations.interface import Attachment
@@ -187,8 +187,7 @@ def _first_obstacle(model: Any, optimizer: Any) -> tuple[int, str]:
     except UnsupportedError as error:
         reason = str(error)
     ranks = dist.get_world_size()
-    first = torch.tensor(dist.get_rank() if reason else ranks, device="cuda")
-    dist.all_reduce(first, dist.ReduceOp.MIN)
-    if (rank := int(first)) == ranks:
+    own = dist.get_rank() if reason else ranks
+    if (rank := -Agreement().most([-own])[0]) == ranks:
         return rank, ""
     return rank, reason or f"ftrain can't save the model or the optimizer of rank {rank}"

@@ -28,6 +28,7 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.errors import MemoryShortError
 from ftrain.comms.host.host_memory import host_memory
 from ftrain.comms.protocol.messages import Held, VersionId
+from ftrain.runtime.base.process_group import raise_if_aborted
 from ftrain.runtime.state.tensors.sharding import GroupView
 from ftrain.snapshot.memory import map_undumped
 from ftrain.snapshot.pages import SpillCheck, place_mapping
@@ -184,7 +185,7 @@ class RankFileWriter:
 
         The state is copied to host memory first if there is room, and is otherwise written straight
         from ``tensors``.  Returns False if the copy fails; ``engine.statistics()`` then has the
-        reason.  Errors from ``store`` are raised.
+        reason.  Errors from ``store`` are raised, and so is that of an aborted collective.
 
         Args:
             fence: the number of the generation that writes the checkpoint.
@@ -192,6 +193,8 @@ class RankFileWriter:
             small: the non-tensor state.
             collectives: how many collectives the rank had enqueued at this step boundary.
         """
+        gpus = gpus_of(entry.tensor for entry in tensors)
+        raise_if_aborted(gpus)
         rank = self._environment.rank
         chunk_bytes = self._environment.config.snapshot.chunk_bytes
         plan = plan_image(tensors, self._group.share, 0, chunk_bytes)
@@ -213,7 +216,7 @@ class RankFileWriter:
                 local_ranks=self._environment.local_world_size,
                 on_note=self._note,
             )
-        self._slots.gpus = gpus_of(entry.tensor for entry in tensors)
+        self._slots.gpus = gpus
         # If this copy fails, the previous checkpoint's must not be taken for it.
         self._slots.held = None
         self.engine.start(version, tensors, small, collectives)

@@ -29,6 +29,7 @@ from ftrain.comms.errors import (
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import RestoreLevel, RestorePlan, VersionId
 from ftrain.runtime.base.own_steps import own_step
+from ftrain.runtime.base.process_group import aborted_collective, raise_if_aborted
 from ftrain.runtime.state.loading.progress import RestoreProgress
 from ftrain.runtime.state.stages import stage_of
 from ftrain.runtime.state.tensors.sharding import GroupView
@@ -172,6 +173,7 @@ class SnapshotBackend:
             local_ranks=environment.local_world_size,
             open_block=self._client.open_block,
             needs_memory=context.config.checkpoint.enabled,
+            distrust=aborted_collective,
         )
         self._client.on_new_slot = self._engine.prepare_slots
 
@@ -377,6 +379,7 @@ class SnapshotBackend:
             return False
         identity = self._identity(VersionId(self.epoch, step), self._rank)
         try:
+            raise_if_aborted(gpus_of(entry.tensor for entry in tensors))
             store = rank_writer(self._context, len(self._group.local_ranks))
             plan = plan_image(tensors, self._group.share, 0, self._config.chunk_bytes)
             small = packed(self.complete_small(step, small))

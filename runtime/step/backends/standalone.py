@@ -3,7 +3,7 @@
 It is used without ``ftrain launch``, and under the launcher if there are no snapshots.  Training
 pauses for each checkpoint, which all ranks write together:
 
-1. The ranks *vote*, in a small collective, on whether to save or stop at this boundary.  One
+1. The ranks *vote*, in the process group's store, on whether to save or stop at this boundary.  One
    rank's wish is enough.  :class:`Looks` decides at which boundaries they vote.
 2. Each rank writes its file (``rank_file.py``).
 3. If all have succeeded, rank 0 publishes the checkpoint by writing its manifest.
@@ -58,8 +58,9 @@ from ftrain.comms.files.run_files import make_run_directory
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import CheckpointConfig
 from ftrain.recovery.protocol.membership.records import EXIT_SAVED
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.base.own_steps import own_step
-from ftrain.runtime.base.process_group import Agreement, group_store
+from ftrain.runtime.base.process_group import group_store
 from ftrain.runtime.state.imported import IMPORTED
 from ftrain.runtime.state.loading.barrier import Point
 from ftrain.runtime.state.loading.owner import NOT_ADMITTED
@@ -587,7 +588,7 @@ class StandaloneBackend:
         stop, ``step`` is recorded as the boundary at which to stop.
 
         Under NCCL, the call that starts a vote returns False and the next call returns the result,
-        so that the CPU need not wait for the GPU.
+        so that no host waits for another while its GPU has work.
         """
         read_result = self._open_vote
         self._open_vote = None
@@ -595,7 +596,7 @@ class StandaloneBackend:
             if not self._agreement.lone and not self._looks.due(step):
                 return False
             read_result = self._start_vote(step)
-            if self._agreement.waits_for_gpu:
+            if self._agreement.runs_ahead:
                 self._open_vote = read_result
                 return False
         stop, save, steps_to_next_vote = read_result()
@@ -607,7 +608,7 @@ class StandaloneBackend:
         return bool(stop or save)
 
     def _start_vote(self, step: int) -> Callable[[], list[int]]:
-        """Start the collective of a vote, and return a function that waits for its result.
+        """Start a vote, and return a function that waits for its result.
 
         The result is a list of three numbers:
 

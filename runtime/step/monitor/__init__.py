@@ -5,6 +5,7 @@ The agent reads the rank's telemetry page (``comms/monitoring/telemetry.py``) to
 Signs of life:
 
 - ``heartbeat.py``: the thread that shows that the rank is alive, and where its script is.
+- ``collective_count.py``: counts the training's collectives, which all ranks must make alike.
 - ``main_thread.py``: samples the main thread in every phase, for ``recovery/idleness.py``.
 - ``frames.py``: reads the Python stack of another running thread, and tells what it waits for.
 - ``unlisted_thread.py``: the kind of thread that these run in, which the script can't join.

@@ -10,10 +10,12 @@ from collections.abc import Callable
 from types import FrameType
 
 from ftrain.comms.protocol.phases import Where
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.state.loading.barrier import RestoreBarrier
 
 FRAMES_MAX = 60  # a sample looks at this many of the innermost frames
-_RESTORE_BARRIER = RestoreBarrier.wait.__code__.co_filename
+# The files in which ftrain itself waits for other ranks.
+_OWN_WAITS = {wait.__code__.co_filename for wait in (RestoreBarrier.wait, Agreement.most)}
 # The files of ftrain's wrappers around torch's waits, whose frames hide no wait.
 wrapper_files: set[str] = set()
 
@@ -52,7 +54,7 @@ def place_of(frame: FrameType | None) -> Where:
         frame = frame.f_back
         if path in wrapper_files:
             continue
-        if path == _RESTORE_BARRIER:
+        if path in _OWN_WAITS:
             return Where.COLLECTIVE
         # DCP's own code writes files.  Its collectives have frames further in.
         if "/torch/" not in path or "/torch/distributed/checkpoint/" in path:

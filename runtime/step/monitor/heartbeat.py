@@ -6,52 +6,16 @@ import faulthandler
 import math
 import threading
 import time
-import weakref
 from collections.abc import Callable
-from typing import Any
-
-import torch.distributed as dist
 
 from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.monitoring.telemetry import STACK_FILE_SIGNAL, TelemetryPage, Word
-from ftrain.runtime.base.patching.catalog import COLLECTIVE_COUNT
-from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.base.process_group import current_group
+from ftrain.runtime.step.monitor.collective_count import collectives_enqueued
 from ftrain.runtime.step.monitor.frames import place_of, read_stack
 from ftrain.runtime.step.monitor.unlisted_thread import UnlistedThread
 
 _BEAT_S = 0.05
 _SAMPLE_AFTER_NS = 500_000_000  # a step younger than this is nobody's concern
-_transfers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()  # by process group
-
-
-def collectives_enqueued() -> int:
-    """Collectives that this rank enqueued so far in the default group; -1 without a group."""
-    if not dist.is_available() or not dist.is_initialized():
-        return -1
-    try:
-        group = current_group(dist.distributed_c10d._get_default_group())
-        return int(group._get_sequence_number_for_group()) - _transfers.get(group, 0)
-    except RuntimeError, AttributeError, ValueError:
-        return -1
-
-
-def _counted(transfer: Callable[..., Any], group: Any, *args: Any, **kwargs: Any) -> Any:
-    """Count the sends or receives that advance a group's sequence number, as gloo's and
-    nccl2's do.  They are no collectives: a middle stage of a pipeline makes twice as many."""
-    if group is not dist.group.WORLD:
-        return transfer(group, *args, **kwargs)
-    before = collectives_enqueued()
-    work = transfer(group, *args, **kwargs)
-    group = current_group(group)
-    _transfers[group] = _transfers.get(group, 0) + (collectives_enqueued() > before)
-    return work
-
-
-if dist.is_available():  # at import, because a script may send before it creates its Session
-    for _name in ("send", "recv", "recv_anysource", "_end_coalescing"):
-        if hasattr(dist.ProcessGroup, _name):
-            Patches(COLLECTIVE_COUNT).wrap(dist.ProcessGroup, _name, _counted)
 
 
 def telemetry_page(environment: RankEnvironment, total_steps: float) -> TelemetryPage:

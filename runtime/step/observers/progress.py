@@ -7,6 +7,7 @@ from functools import partial
 
 from torch.optim import Optimizer
 
+from ftrain.comms.environment import variable
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.nccl_retries import NcclRetries
@@ -16,12 +17,14 @@ from ftrain.runtime.base.stop_signals import STOPS
 from ftrain.runtime.state.data.replay import RecordedIterator
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
 from ftrain.runtime.step.backends.standalone import StandaloneBackend
+from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.monitor.step_counter import stop_counting
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl
 from ftrain.snapshot.protocol.budget import parity_steps
 from ftrain.snapshot.protocol.schedule import NEVER
 
+_ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 # Each step sets these phases, and reading a member from its enum is slow.
 _STEP = Phase.STEP
 _OPTIMIZER = Phase.OPTIMIZER
@@ -41,7 +44,18 @@ class _ProgressObserver(StepObserver):
         environment = self._generation.environment
         backend, ranks = backends().get("cuda", ""), range(environment.world_size)
         self._page[Word.NCCL_RETRY_S] = NcclRetries(environment).of_group(backend, ranks)
+        if "nccl" in backend and environment.context is not None:
+            self._warn_of_error_handling()
         self._generation.polls.append(partial(_publish_fast_forward, self._page))
+
+    def _warn_of_error_handling(self) -> None:
+        """The launcher has set a safe value, so this one is the script's or the user's own."""
+        if (value := variable(_ERROR_HANDLING)) in ("1", "2"):
+            note(
+                f"warning: with {_ERROR_HANDLING}={value}, a rank runs on with wrong values after "
+                "an NCCL error. ftrain saves none of them, but the script's own files may hold "
+                "them: leave the variable unset"
+            )
 
     def restored(self) -> None:
         count_from(self._run.step_offset)

@@ -16,8 +16,8 @@ from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.comms.errors import SkipError
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.base.own_steps import own_step
-from ftrain.runtime.base.process_group import Agreement
 from ftrain.runtime.state.values.digests import full_digest
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.views import StepView

@@ -20,7 +20,7 @@ SCRIPT = """
 import os, signal, sys, time
 import torch, torch.distributed as dist
 import ftrain
-from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.step.monitor.collective_count import collectives_enqueued
 rank = int(os.environ["RANK"])
 dist.init_process_group("gloo", init_method=f"file://{sys.argv[1]}", rank=rank, world_size=2)
 torch.manual_seed(0)

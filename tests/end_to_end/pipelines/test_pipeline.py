@@ -14,7 +14,7 @@ from torch.testing import assert_close
 
 import ftrain
 from ftrain.launch.cli import main
-from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.step.monitor.collective_count import collectives_enqueued
 
 
 def as_rank(function, rank, folder):

@@ -29,7 +29,7 @@ from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import SkipError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.extensions.numerics.overflows import OverflowObserver
 from ftrain.runtime.extensions.replicas.marks import Marks
 from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer

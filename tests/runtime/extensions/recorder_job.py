@@ -20,7 +20,7 @@ from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.extensions.diagnosis.flight_recorder import counters
 from ftrain.runtime.extensions.diagnosis.telemetry import RankTelemetry
 from ftrain.runtime.step.budget.hook_cost import recording_ns
-from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.step.monitor.collective_count import collectives_enqueued
 
 
 def exit_at_once(*error):

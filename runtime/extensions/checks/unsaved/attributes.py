@@ -18,7 +18,7 @@ import torch
 from ftrain.checkpoint.formats.codec import Named
 from ftrain.checkpoint.formats.value_types import DICTS, set_attributes
 from ftrain.comms.errors import StateError
-from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.base.stop_signals import STOPS
 from ftrain.runtime.extensions.checks.unsaved.changes import ChangeWatch
 from ftrain.runtime.extensions.checks.unsaved.places import Kind, Place, Search

@@ -30,7 +30,7 @@ from ftrain.runtime.extensions.fast_restart.cache.results import (
     stored_copy,
 )
 from ftrain.runtime.state.random_state import random_state, set_random_state
-from ftrain.runtime.step.monitor.heartbeat import collectives_enqueued
+from ftrain.runtime.step.monitor.collective_count import collectives_enqueued
 
 _FORMAT = 2  # part of each key, so that a later release computes again what it can't read
 
@@ -76,7 +76,7 @@ class _Call:
             if found := self._look_up():
                 return found[0]
             self._variables, self._generators = dependencies.variable_stamps(), _generator_digests()
-            self._collectives = collectives_enqueued()
+            self._collectives = collectives_enqueued(exact=False)
             accesses = watching.enter_context(dependencies.watch_accesses())
             is_watched = True
         except Exception as error:  # the script must not fail because of its cache
@@ -145,7 +145,7 @@ class _Call:
     def _require_no_effects(self, accesses: dependencies.Accesses) -> None:
         if accesses.error:
             raise accesses.error
-        if collectives_enqueued() != self._collectives:
+        if collectives_enqueued(exact=False) != self._collectives:
             raise StateError("it calls a collective, which other ranks would wait for")
         if Fingerprint(self._inputs).digest != self._key.digest:
             raise StateError("it changes an argument or a variable outside itself")

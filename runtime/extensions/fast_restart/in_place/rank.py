@@ -19,7 +19,7 @@ import torch.distributed.utils
 
 from ftrain.comms.environment import RankContext, rank_environment
 from ftrain.comms.protocol.messages import Formation
-from ftrain.runtime.base import rank_process
+from ftrain.runtime.base import agreement, rank_process
 from ftrain.runtime.base.patching.catalog import IN_PLACE
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.fast_restart.in_place.groups import Groups, meet, open_store
@@ -74,6 +74,7 @@ class InPlaceRank:
         self.groups, self.router = Groups(patches, alone=is_new), Router(patches, alone=is_new)
         self.router.set_up = self._set_up_collective
         patches.wrap(torch.distributed.utils, "_sync_params_and_buffers", self._first_broadcast)
+        patches.replace(agreement, "stand_in", self)
         self._guard_files(patches, private=formation.warm_up)
 
     def close(self) -> None:
@@ -91,6 +92,25 @@ class InPlaceRank:
         if self._set_up is None and self.groups.keys() != self._keys:
             return "it has created or destroyed a process group after its first step"
         return ""
+
+    # ---- ftrain's own decisions, which the router does not see
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this rank has no connection to the others."""
+        return self.router.alone
+
+    def agree(self, numbers: list[int], with_peers: agreement.Decision) -> list[int]:
+        """Treat a decision as the router treats a collective.  Alone, it returns ``numbers``."""
+        if self._set_up is not None and self.router.set_up is not None:
+            return self._set_up.decision(numbers, with_peers)
+        try:
+            return numbers if self.router.alone else with_peers()
+        except RuntimeError as error:
+            errors = self.router.errors
+            if not (self.discarding or (errors and errors.active and errors.discards(error))):
+                raise
+        return numbers
 
     # ---- the set-up
 

@@ -22,6 +22,7 @@ from torch._C._distributed_c10d import Store
 
 from ftrain.comms.environment import RankContext
 from ftrain.comms.files.handoff import launch_handoff
+from ftrain.runtime.base.agreement import Decision
 from ftrain.runtime.base.collective_kernels import work_of
 from ftrain.runtime.extensions.fast_restart.in_place.groups import meet, open_store
 from ftrain.runtime.extensions.fast_restart.in_place.router import Collective
@@ -56,6 +57,8 @@ class SetUpRecord(msgspec.Struct):
     results: list[Result] = msgspec.field(default_factory=list)
     # Each DDP module's weights after its first broadcast; empty if the rank had them already.
     weights: list[list[bytes]] = msgspec.field(default_factory=list)
+    # This rank's numbers in each of ftrain's own decisions, and the result.
+    decisions: list[tuple[list[int], list[int]]] = msgspec.field(default_factory=list)
     groups: list[str] = msgspec.field(default_factory=list)
     problem: str = ""  # why no new rank can join
     warms_up: bool = False  # a standby rank may run a step before it has the state
@@ -102,6 +105,12 @@ class Recorder:
             self.record.results.append(Result(_describe(call), checked, self._keep(outputs)))
         return result
 
+    def decision(self, numbers: list[int], with_peers: Decision) -> list[int]:
+        """Make one of ftrain's own decisions."""
+        result = with_peers()
+        self.record.decisions.append((numbers, result))
+        return result
+
     def weights(self, tensors: Sequence[torch.Tensor], broadcast: Callable[[], None]) -> None:
         """Run DDP's first broadcast."""
         record, earlier = self.record, self._earlier
@@ -141,6 +150,7 @@ class Player:
         self.record = record
         self._context, self._refuse = context, refuse
         self._results, self._weights = iter(record.results), iter(record.weights)
+        self._decisions = iter(record.decisions)
         place = next(one for one in context.formation.places if one.node == context.node)
         self._new_here = set(place.ranks).intersection(context.formation.new_ranks)
         self._meetings: Counter[tuple[int, ...]] = Counter()
@@ -157,6 +167,13 @@ class Player:
             self._refuse(f"its set-up gives {name} other values than the first set-up did")
         result = call.run_alone()
         _fill(call.outputs, recorded.outputs)
+        return result
+
+    def decision(self, numbers: list[int], with_peers: Decision) -> list[int]:
+        """Repeat one of ftrain's own decisions."""
+        offered, result = next(self._decisions, (None, numbers))
+        if offered != numbers:
+            self._refuse("its set-up has other values than the first set-up had")
         return result
 
     def weights(self, tensors: Sequence[torch.Tensor], broadcast: Callable[[], None]) -> None:

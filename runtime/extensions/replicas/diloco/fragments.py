@@ -17,7 +17,8 @@ import torch.distributed as dist
 from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import SessionError
-from ftrain.runtime.base.process_group import Agreement, collective_device
+from ftrain.runtime.base.agreement import Agreement
+from ftrain.runtime.base.process_group import collective_device
 from ftrain.runtime.extensions.replicas.buckets import all_gather
 from ftrain.runtime.extensions.replicas.diloco.protocol.schedule import split
 from ftrain.runtime.extensions.replicas.staging import copy_all

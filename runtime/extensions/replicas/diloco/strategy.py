@@ -31,7 +31,7 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import FleetLeftError, PeerLostError, RunEndedError, SessionError
 from ftrain.comms.fleet.protocol.messages import MatchingSettings
 from ftrain.configs.schema import DilocoConfig
-from ftrain.runtime.base.process_group import Agreement
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.extensions.replicas.adoption import GroupHistory
 from ftrain.runtime.extensions.replicas.connection import FleetPlace
 from ftrain.runtime.extensions.replicas.diloco.exchange import unequal_steps
