@@ -89,7 +89,7 @@ def aborted_collective() -> str:
     for group in map(current_group, list(dist.distributed_c10d._world.pg_map)):
         with suppress(RuntimeError, AttributeError):  # it has no backend that records errors
             if (error := backend_for(group, _ANY_GPU).get_error()).name != "SUCCESS":
-                return f"NCCL operation failed in the group {group.group_desc} ({error.name})"
+                return f"NCCL operation failed in process group {group.group_name} ({error.name})"
     return ""
 
 

@@ -67,8 +67,8 @@ NEEDED_BY = {
     "marks wait synchronize": s.gradient_is_staged_after_backward,
     "overflows before_snapshot StreamEvents": s.last_overflow_is_read_once_it_has_arrived,
     "overflows numerics_error synchronize": s.last_overflow_is_read_once_it_has_arrived,
-    "process_group _start StreamEvents": s.agreement_waits_for_its_result,
-    "process_group wait synchronize": s.agreement_waits_for_its_result,
+    "process_group raise_if_aborted StreamEvents": s.abort_is_looked_for_after_the_collectives,
+    "process_group raise_if_aborted synchronize": s.abort_is_looked_for_after_the_collectives,
     "restoration _map thread_initializer": s.restore_follows_the_initialization,
     "shot _copy_rest synchronize": s.deepspeed_step_follows_the_copy,
     "staging copy_all StreamEvents": s.staged_gradient_has_arrived,
@@ -85,7 +85,6 @@ CASES = [
     (f"{_EAGER} StreamEvents 2", s.deepspeed_failed_copy_ends_before_its_memory_is_free),
     (f"{_EAGER} synchronize", s.deepspeed_failed_copy_ends_before_its_memory_is_free),
 ]
-pytestmark = pytest.mark.may_leak("a real NCCL keeps its bootstrap sockets")
 DELAYS_S = (0.2, 1, 4)  # on a busy host a short delay may be over before the race begins
 
 

@@ -84,6 +84,9 @@ _RUN_ID = "alone"
 # The ranks vote about this often, and at least once in this many steps.
 _LOOK_EVERY_S = 1.0
 _LOOK_STEPS_MAX = 64
+# Each rank's vote is a few requests to one store, so a larger job votes less often, up to a limit.
+_LOOK_S_PER_RANK = 0.004
+_LOOK_EVERY_S_MAX = 5.0
 
 _POLL_S = 0.02
 
@@ -91,12 +94,14 @@ _POLL_S = 0.02
 class Looks:
     """Decides at which boundaries the ranks vote, because a vote in every step would be too slow.
 
-    The aim is a vote every ``every_s`` seconds, or every second if that is shorter.  The ranks'
-    clocks differ, so rank 0 converts this time into a number of steps, which all ranks then count.
+    The aim is a vote every ``every_s`` seconds, or every second if that is shorter; every few
+    seconds with hundreds of ``ranks``.  Their clocks differ, so rank 0 converts this time into a
+    number of steps, which all ranks then count.
     """
 
-    def __init__(self, every_s: float) -> None:
-        self._every_s = min(every_s, _LOOK_EVERY_S)
+    def __init__(self, every_s: float, ranks: int = 1) -> None:
+        for_store_s = min(ranks * _LOOK_S_PER_RANK, _LOOK_EVERY_S_MAX)
+        self._every_s = min(every_s, max(_LOOK_EVERY_S, for_store_s))
 
         # What the ranks have agreed on: the steps between two votes, and the next vote's boundary.
         self._gap_steps = 1
@@ -259,8 +264,8 @@ class StandaloneBackend:
         # Whether all ranks want one at the very next boundary.
         self._is_required = False
 
-        # When the ranks vote, and a vote whose result is still on its way from the GPU.
-        self._looks = Looks(self._config.every_s / 4)
+        # When the ranks vote, and a vote whose result has not been read yet.
+        self._looks = Looks(self._config.every_s / 4, self._environment.world_size)
         self._open_vote: Callable[[], list[int]] | None = None
 
         # The boundary that is_due() was last asked about (-1: none), and its answer.  They spare

@@ -20,7 +20,7 @@ SCRIPT = """
 import os, signal, sys, time
 import torch, torch.distributed as dist
 import ftrain
-from ftrain.runtime.step.monitor.collective_count import collectives_enqueued
+from ftrain.runtime.base import agreement
 rank = int(os.environ["RANK"])
 dist.init_process_group("gloo", init_method=f"file://{sys.argv[1]}", rank=rank, world_size=2)
 torch.manual_seed(0)
@@ -36,7 +36,8 @@ for step, _ in session.steps():
         os.kill(os.getpid(), signal.SIGTERM)
     if sys.argv[2] == "save" and step == 150 and rank == 0:
         session.save()
-print(session.step, collectives_enqueued())
+(meeting,) = agreement._meetings.values()
+print(session.step, meeting._decisions, dist.group.WORLD._get_sequence_number_for_group())
 """
 
 
@@ -78,9 +79,10 @@ def test_ranks_seldom_ask_each_other_and_still_hear_one_rank_s_stop_and_save(tmp
     assert 150 < asked <= 150 + 2 * 64
     assert last == 300
     for _, out, _ in ended:
-        step, collectives = (int(word) for word in out.split())
+        step, decisions, collectives = (int(word) for word in out.split())
         assert step == 300
-        assert collectives < 30  # of which 2 a version
+        assert decisions < 30  # of which 2 a version
+        assert collectives == 0
 
 
 def test_looks_become_rarer_and_never_rarer_than_their_limit() -> None:
@@ -142,3 +144,11 @@ def _import_and_damage(tmp_path: Path, checkpoints: Path) -> None:
     assert f"to start over from that, move {newest} away" in again.stderr
     newest.unlink()
     assert "from step 0 0" in run().stdout
+
+
+@pytest.mark.parametrize(("ranks", "steps"), [(8, 10), (512, 20), (16384, 50)])
+def test_many_ranks_vote_less_often(ranks, steps):
+    looks = Looks(600.0, ranks)
+    looks.agree(0, 64)
+    looks.proposal(0, 0.0)
+    assert looks.proposal(100, 10.0) == steps

@@ -14,7 +14,6 @@ from unittest import mock
 import test_healing as healing
 import test_placing as placing
 import torch
-import torch.distributed as dist
 from capture_samples import Finish, Memory, contents, identity, share_of, unfinished
 from gpu_controls import busy
 
@@ -29,7 +28,7 @@ from ftrain.checkpoint.formats.image import ImageReader
 from ftrain.checkpoint.tensors import Changes, StateTensor
 from ftrain.comms.errors import SkipError
 from ftrain.comms.protocol.messages import Share, VersionId
-from ftrain.runtime.base.agreement import Agreement
+from ftrain.runtime.base import process_group
 from ftrain.runtime.extensions.numerics.overflows import OverflowObserver
 from ftrain.runtime.extensions.replicas.marks import Marks
 from ftrain.runtime.extensions.replicas.staging import copy_all, host_buffer
@@ -351,16 +350,15 @@ def record_waits_for_its_values(delay_s):
     assert written == [number]
 
 
-def agreement_waits_for_its_result(delay_s):
-    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1, device_id=GPU)
-    try:
-        with mock.patch.object(Agreement, "lone", False):
-            busy(delay_s)
-            number = next(_numbers)
-            assert Agreement().most([number]) == [number]
-    finally:
-        torch.cuda.synchronize()
-        dist.destroy_process_group()
+def abort_is_looked_for_after_the_collectives(delay_s):
+    busy(delay_s)
+    aborted = torch.cuda.Event()
+    aborted.record()
+    found = []
+    with mock.patch.object(process_group, "aborted_collective") as look:
+        look.side_effect = lambda: found.append(aborted.query())
+        process_group.raise_if_aborted([GPU])
+    assert found == [True]
 
 
 def gradient_is_staged_after_backward(delay_s):
