@@ -202,6 +202,7 @@ class Meeting:
                     "process group's timeout: see the other ranks' logs"
                 )
             pause_s = min((now_s - began_s) * _POLL_SHARE, _POLL_S_MAX)
+            # The store's own wait would hold its connection, and can't be interrupted.
             time.sleep(max(pause_s, self._ranks * _POLL_S_PER_RANK))
 
     def _dead_rank(self) -> int | None:

@@ -32,8 +32,8 @@ from ftrain.runtime.step.monitor.frames import wrapper_files
 _TRANSFERS = ("send", "recv", "recv_anysource", "_end_coalescing")
 # The methods' names begin with these, and differ between versions of torch.
 _COLLECTIVES = (
-    *("allreduce", "allgather", "all_gather", "_allgather", "alltoall", "all_to_all"),
-    *("reduce", "_reduce", "broadcast", "gather", "scatter", "barrier", "monitored_barrier"),
+    *("allreduce", "allgather", "all_gather", "alltoall", "all_to_all"),
+    *("reduce", "broadcast", "gather", "scatter", "barrier", "monitored_barrier"),
 )
 
 _threading: Any = threading
@@ -134,5 +134,5 @@ if dist.is_available() and not missing(COLLECTIVE_COUNT):
     wrapper_files.add(__file__)
     _patches = Patches(COLLECTIVE_COUNT)
     for _name in dir(dist.ProcessGroup):
-        if _name in _TRANSFERS or _name.startswith(_COLLECTIVES):
+        if _name in _TRANSFERS or _name.removeprefix("_").startswith(_COLLECTIVES):
             wrap_with(_patches, dist.ProcessGroup, _name, _wrapper_of(_name))

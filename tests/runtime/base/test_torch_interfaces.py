@@ -33,6 +33,7 @@ OPTIONAL = (
     "_optimizer_",  # begins the names of state_dict hooks, which may be absent
     "_legacy_save",  # only to repeat a save that finds the disk full
     "_opt_called",  # only left out of a comparison
+    "_timeout",  # of a backend's options; without it, a decision waits as long as by default
     "_dump_nccl_trace_json",  # without it, ProcessGroupNCCL's collectives are all recorded
     *("_set_storage_data_ptr_access_error_msg", "_clear_storage_data_ptr_access_error_msg"),
 )

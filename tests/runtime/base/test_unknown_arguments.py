@@ -24,6 +24,7 @@ from ftrain.runtime.extensions.fast_restart.cache.hooks import report_accesses
 from ftrain.runtime.extensions.fast_restart.initial_weights.skipping import _as_one_operation
 from ftrain.runtime.extensions.fast_restart.warm_up.files import PrivateFiles
 from ftrain.runtime.integrations import automatic
+from ftrain.runtime.step.monitor import collective_count
 from ftrain.runtime.step.budget.hook_cost import HookCost
 
 
@@ -162,6 +163,10 @@ def diagnosis_hook(monkeypatch, folder):
     return wrapped(native, lambda _: None, native, HookCost(native))(None, added=1)
 
 
+def counted_collective(monkeypatch, folder):
+    return collective_count._wrapper_of("allreduce")(native)(None, added=1)
+
+
 def truncated_normal(monkeypatch, folder):
     assert _as_one_operation(native, tensor=None) == ((), {"tensor": None})
     return _as_one_operation(native, torch.ones(1), added=1)
@@ -188,6 +193,7 @@ DIRECT = {
     ("runtime/extensions/diagnosis/hooks.py", "wrap_with"): diagnosis_hook,
     ("runtime/extensions/fast_restart/cache/hooks.py", "_WatchedStat"): cached_call,
     ("runtime/extensions/fast_restart/cache/hooks.py", "_emitting"): cached_call,
+    ("runtime/extensions/fast_restart/in_place/rank.py", "self"): "a variable of ftrain's own",
     ("runtime/extensions/fast_restart/initial_weights/skipping.py", "_BeforeForward"): (
         "a descriptor that returns the original"
     ),
@@ -198,6 +204,7 @@ DIRECT = {
     ("runtime/extensions/trackers/tool_outputs.py", "SimpleNamespace"): "a constant time",
     ("runtime/integrations/automatic.py", "wrapper"): "a second name for a wrapper",
     ("runtime/integrations/automatic.py", "classmethod"): trainer_subclass,
+    ("runtime/step/monitor/collective_count.py", "wrap_with"): counted_collective,
 }
 
 
