@@ -34,6 +34,8 @@ for step, _ in session.steps():
     time.sleep(0.01)
     if sys.argv[2] == "stop" and step == 10 and rank == 1:
         os.kill(os.getpid(), signal.SIGTERM)
+    if sys.argv[2] == "kill" and step == 10 and rank == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
     if sys.argv[2] == "save" and step == 150 and rank == 0:
         session.save()
 (meeting,) = agreement._meetings.values()
@@ -83,6 +85,13 @@ def test_ranks_seldom_ask_each_other_and_still_hear_one_rank_s_stop_and_save(tmp
         assert step == 300
         assert decisions < 30  # of which 2 a version
         assert collectives == 0
+
+
+@pytest.mark.end_to_end
+def test_a_rank_does_not_wait_for_the_vote_of_a_dead_one(tmp_path):
+    (code, _, err), (killed, _, _) = together(tmp_path, "store", "kill")
+    assert (code, killed) == (1, -9)
+    assert "rank 1 has ended while others wait for it" in err
 
 
 def test_looks_become_rarer_and_never_rarer_than_their_limit() -> None:

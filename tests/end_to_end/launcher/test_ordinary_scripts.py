@@ -57,7 +57,7 @@ def files(folder):
         if path.name == ".metadata":
             dcp_to_torch_save(path.parent, folder / "whole.pt")
             found[name] = plain_values(torch.load(folder / "whole.pt", weights_only=True))
-        elif path.is_file() and path.parent.name != "draws":
+        elif path.is_file():
             content = path.read_bytes()
             found[name] = content if content.isascii() else hashlib.sha256(content).hexdigest()
     return found
@@ -86,7 +86,7 @@ def test_weights_files_draws_and_exit_codes_are_those_under_torchrun(tmp_path, n
     options = {"script": script, "arguments": ["ftrain"], "settings": ()}
     with Launch(tmp_path, f"--nproc-per-node={RANKS}", **options) as launch:
         assert finish(launch.popen, tmp_path) == code
-        assert files(tmp_path) == expected
         assert alike(tmp_path) == ALIKE[name]
+        assert files(tmp_path) == expected
         assert not launch.events("incident")
         assert "collectives" not in launch.shown

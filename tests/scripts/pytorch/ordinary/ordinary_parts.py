@@ -1,7 +1,7 @@
 """What the ordinary scripts share.  Each writes its results below ``out/``.
 
 A script takes the argument ``plain`` or ``ftrain``.  With ``ftrain``, it has a Session if its
-loop is one that users port.  All files must be equal either way, except those in ``out/draws/``.
+loop is one that users port.  All files must be equal either way.
 """
 
 import ctypes
