@@ -28,14 +28,14 @@ group = dist.new_group()  # as for FSDP or tensor parallelism
 model = torch.nn.Linear(1, 1, bias=False, device=gpu)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=1)
-session = ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS)
+config = [f"checkpoint.every_steps={LATE_STEP + 1}"]
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=STEPS, config=config)
 for step, _ in session.steps():
     model.weight.grad = torch.full_like(model.weight, -1 - rank)
     was_late = Path(f"late-{rank}")
     if step == LATE_STEP and not was_late.exists():
         was_late.touch()
         set_timeout(timedelta(seconds=TIMEOUT_S), group)
-        session.save()
         with ftrain.allow_idle():
             time.sleep(2 * TIMEOUT_S * rank)
     dist.all_reduce(model.weight.grad, group=group)
