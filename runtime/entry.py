@@ -78,15 +78,6 @@ def before_script(
             link.restart("its version of torch is not supported")
 
 
-def stop_requested() -> bool:
-    """Whether the agent has asked for a stop that no Session loop will carry out."""
-    if not is_loaded():
-        return False
-    from ftrain.runtime.step.monitor import step_counter
-
-    return step_counter.stop_requested()
-
-
 def save_last_step(error: SystemExit | None) -> None:
     """The script has ended with code 0, by ``error`` or at its last line: save where it stands."""
     if is_loaded():

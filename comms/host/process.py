@@ -22,8 +22,10 @@ from ftrain.comms.host.kernel_files import cgroup_directories, keyed_numbers, re
 # What an OSError says when this process, or the system, has no descriptor left.
 NO_DESCRIPTOR = frozenset({errno.EMFILE, errno.ENFILE})
 
-# What asks a whole job to save and stop.
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
+# What asks a whole job to save and stop.  SIGUSR2 does so only if the script has no handler for it.
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
+# A supervisor also stops the job on those that its terminal sends, as torchrun does.
+LAUNCHER_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP, signal.SIGQUIT)
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -48,7 +50,7 @@ def die_with_parent(expected_parent_pid: int) -> None:
 def hold_stop_signals(hold: bool) -> None:
     """Block or unblock the stop signals, which would end a starting Python with a traceback."""
     how = signal.SIG_BLOCK if hold else signal.SIG_UNBLOCK
-    signal.pthread_sigmask(how, {*STOP_SIGNALS, signal.SIGHUP})
+    signal.pthread_sigmask(how, LAUNCHER_SIGNALS)
 
 
 def ignore_stop_signals() -> None:
@@ -56,6 +58,14 @@ def ignore_stop_signals() -> None:
     saving needs this process. Its parent decides when it ends, by SIGKILL."""
     for number in STOP_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
+
+
+def has_handler(pid: int, number: int) -> bool:
+    """Whether the process ``pid`` has installed a handler for the signal ``number``."""
+    for line in read_text(f"/proc/{pid}/status").splitlines():
+        if line.startswith("SigCgt:"):
+            return bool(int(line.split()[1], 16) >> (number - 1) & 1)
+    return False
 
 
 def become_subreaper() -> None:

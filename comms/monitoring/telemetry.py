@@ -157,6 +157,7 @@ class Word(IntEnum):
     AWAITED_FAILED = 145  # ... and the one that gets none
     SUCCEEDED_PID = 150  # the process has only its exit handlers and the exit with code 0 left
     FINALIZING_PID = 151  # ... and of those, only the interpreter's and the native finalizers
+    STOP_SIGNAL = 152  # agent -> rank: the signal that ends a script without a Session loop
     COLLECTIVES_UNREAD = 160  # 1 = the tables lack what torch's flight recorder has
     GROUPS_READ = 161  # rows in the table of what it has shown
     READ_ACTIVITY = 162  # counts up while its counters change in a step that takes long

@@ -543,6 +543,8 @@ class NodeReport:
     exiting_epoch: int = -1  # as STOPPED in this epoch, except that killed ranks still hold memory
     exit_progress: int = 0  # grows while killed ranks release memory or write core files
     unreachable: tuple[str, ...] = ()  # managers of nodes that it needs, which don't answer it
+    without_session: bool = False  # its ranks run the script, which has made no Session so far
+    learning_stopped: bool = False  # the loss scaler of its rank 0 skips every update
     left_loop: bool = False  # every local rank is past its training loop
     stall: NodeStall | None = None
     fleet_obstacle: FleetObstacle = FleetObstacle.NONE
@@ -780,6 +782,7 @@ class Directive:
     keep_warm: bool = False  # STOP: a spare keeps the processes of its warm-up
     launch: str = ""  # FLUSH: whose claim on the checkpoint directory the files are written through
     bucket: str | None = None  # FLUSH: as in the formation
+    signal: str = "SIGTERM"  # PAUSE, STOP_AT: for a script that runs no Session loop
 
 
 @dataclass(frozen=True, slots=True)

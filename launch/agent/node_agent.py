@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import math
 import os
 import signal
 import sys
@@ -21,7 +22,12 @@ from ftrain.comms.driver import Driver
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.host.host_memory import host_memory
-from ftrain.comms.host.process import STOP_SIGNALS, allow_many_descriptors, die_with_parent
+from ftrain.comms.host.process import (
+    LAUNCHER_SIGNALS,
+    STOP_SIGNALS,
+    allow_many_descriptors,
+    die_with_parent,
+)
 from ftrain.comms.job import JobSpec, is_current, job_file_name, read_job
 from ftrain.comms.protocol.messages import Directive, HardwareFinding
 from ftrain.comms.protocol.pacing import report_interval_s
@@ -83,6 +89,7 @@ class Agent:
         self._machine = _member(job, node, incarnation)
         self._ticker = Ticker(TICK_S)
         self._calm_from_s = 0.0
+        self._offered_s = -math.inf  # when the ranks last got SIGUSR2
         self._coordinator = CoordinatorClient(
             job,
             node,
@@ -161,6 +168,7 @@ class Agent:
         self._loop.set_exception_handler(self._unexpected)
         for number in (*STOP_SIGNALS, PREEMPTION_SIGNAL):
             self._loop.add_signal_handler(number, self._signalled, number.name)
+        self._loop.add_signal_handler(signal.SIGUSR2, self._offer_to_script)
         if self._snapshots.manager is not None:
             self._snapshots.manager.start()
         self._ranks.fork_server.start()
@@ -209,7 +217,7 @@ class Agent:
             ranks.forward(number)
             self._signalled(number.name)
 
-        for number in (*STOP_SIGNALS, signal.SIGHUP, signal.SIGUSR2, signal.SIGQUIT):
+        for number in LAUNCHER_SIGNALS:
             # Under nohup the ranks have to inherit that a signal is ignored.
             if signal.getsignal(number) is not signal.SIG_IGN:
                 self._loop.add_signal_handler(number, forward, number)
@@ -371,7 +379,17 @@ class Agent:
 
         HealthCheck(self._job.config.detection, self._node, self._reaper, done)
 
+    def _offer_to_script(self) -> None:
+        """SIGUSR2 is the script's.  A rank whose script has no handler answers with SIGUSR1."""
+        if self._ranks.offer(signal.SIGUSR2):
+            self._offered_s = self._loop.time()
+        elif not self._machine.is_spare:
+            self._signalled("SIGUSR2")
+
     def _signalled(self, name: str) -> None:
+        grace_s = self._job.config.launch.stop_grace_s
+        if name == "SIGUSR1" and self._loop.time() - self._offered_s < grace_s:
+            name = "SIGUSR2"
         self._machine.signal(name)
         self._driver.pump()
 
@@ -410,6 +428,7 @@ def _member(job: JobSpec, node: int, incarnation: int) -> NodeMember:
         host_id=host_id(job, node),
         quiet_ticks=round(quiet_s / TICK_S),
         memory_limit_bytes=host_memory().limit_bytes,
+        watch=job.config.launch.watch,
     )
 
 

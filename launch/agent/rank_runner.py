@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
@@ -12,7 +13,9 @@ from functools import partial
 from ftrain.comms.driver import Driver
 from ftrain.comms.environment import CONTEXT_VARIABLE
 from ftrain.comms.files.background import FileQueue
+from ftrain.comms.host.process import has_handler
 from ftrain.comms.job import JobSpec
+from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import (
     FailureKind,
     Formation,
@@ -39,7 +42,7 @@ from ftrain.launch.agent.rank_environment import (
 )
 from ftrain.launch.agent.rank_links import RankLinks
 from ftrain.launch.agent.rank_monitor import RankMonitor
-from ftrain.launch.agent.rank_spawner import RankSpawner
+from ftrain.launch.agent.rank_spawner import NO_PYTHON, RankSpawner
 from ftrain.launch.agent.ranks import (
     LocalRank,
     PageStore,
@@ -84,7 +87,7 @@ from ftrain.recovery.protocol.membership.effects import (
     UpdatePeers,
 )
 from ftrain.recovery.protocol.membership.node import NodeMember, Phase
-from ftrain.recovery.protocol.membership.replay import Decision
+from ftrain.recovery.protocol.membership.replay import Action, Decision
 from ftrain.recovery.protocol.membership.roster import is_consequence
 
 _FIRST_STEP_POLL_S = 0.005
@@ -398,6 +401,7 @@ class RankRunner:
                 rank=rank.rank,
             )
             self._coordinator.notify("numerics", message.text, **asdict(finding))
+            self._machine.learning(group.epoch, stopped=message.action == Action.LEARNING_STOPPED)
         elif isinstance(message, RankAudit):
             self._coordinator.notify("audit", str(message.verdict), **asdict(message.verdict))
         elif isinstance(message, RankCannotRestart):
@@ -639,7 +643,8 @@ class RankRunner:
 
     def _warn_if_unprotected(self, group: RankGroup) -> None:
         is_known = self._warned_unprotected or self._job.config.launch.resume_from
-        if self._node == 0 and group.unprotected and not is_known:
+        was_starting = group.terminated and not group.counted_step  # a Session might have followed
+        if self._node == 0 and group.unprotected and not (is_known or was_starting):
             self._warned_unprotected = True
             # Under --attach, a rank has said why, and what to do.
             advice = "" if self._job.config.launch.attach else _NO_SESSION_ADVICE
@@ -650,7 +655,11 @@ class RankRunner:
         self._machine.warming(not self.fork_server.ready)
         self._exits.report_sealed(self.group if self.running else None)
         if self.group is not None and not self._killing:
-            self._machine.counted(self.group.counted_step, self.group.counted_step_s)
+            self._machine.counted(
+                self.group.counted_step,
+                self.group.counted_step_s,
+                without_session=self.group.all_forked and self.group.unprotected,
+            )
             if self.group.counted_step * self.group.counted_step_s > _NO_SESSION_S:
                 self._warn_if_unprotected(self.group)
             self._machine.traffic(*self.group.fleet_bytes(), waiting=self.group.awaits_fleet)
@@ -706,11 +715,36 @@ class RankRunner:
         """Pause the ranks at their next step boundary."""
         if self.group is not None:
             self.group.hold(effect.park)
-            if self.group.counted_step >= 0 and not self.group.terminated:
-                self.group.terminated = True
-                for rank in self.group.ranks:
-                    self._reaper.terminate(rank.pid)
+            # The coordinator pauses ranks before their first step only if they have no Session.
+            has_stepped = self.group.stepped or self.group.has_stepped()
+            if (self.group.counted_step >= 0 or not has_stepped) and not self.group.terminated:
+                self._end_script(self.group, signal.Signals[effect.signal])
             self._loop.call_later(_HOLD_SETTLES_S, self._report_boundaries, self.group)
+
+    def _end_script(self, group: RankGroup, number: signal.Signals) -> None:
+        """Signal ranks that run no Session loop.  Their own save may look like a hang."""
+        group.terminated = True
+        self.monitor.end()
+        if group.counted_step > 0 and group.ranks[0].rank == 0:
+            text = "the script runs no Session loop: it gets a signal, and has to save by itself"
+            self._coordinator.notify("info", text)
+        for rank in group.ranks:
+            sent = number if has_handler(rank.pid, number) else signal.SIGTERM
+            rank.page[Word.STOP_SIGNAL] = sent
+            if self._job.argv[0] == NO_PYTHON:  # it may be a shell that waits for the script
+                self._reaper.signal_group(rank.pid, sent)
+            else:
+                self._reaper.terminate(rank.pid, sent)
+
+    def offer(self, number: signal.Signals) -> bool:
+        """Send the running ranks a signal, if they all have a handler; returns whether they do."""
+        ranks = self.group.ranks if self.group is not None and self.running else ()
+        pids = [rank.pid for rank in ranks if rank.alive]
+        if not (pids and all(has_handler(pid, number) for pid in pids)):
+            return False
+        for pid in pids:
+            self._reaper.terminate(pid, number)
+        return True
 
     def _report_boundaries(self, group: RankGroup) -> None:
         if group is self.group and not self._killing:

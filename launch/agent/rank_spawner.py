@@ -35,7 +35,7 @@ from ftrain.launch.worker.messages import (
     StoreServed,
 )
 
-_NO_PYTHON = "ftrain.launch.worker.execute"
+NO_PYTHON = "ftrain.launch.worker.execute"
 
 
 class RankSpawner:
@@ -110,7 +110,7 @@ class RankSpawner:
         if (checkpoint := context.formation.own_checkpoint) is not None:
             arguments += resume_arguments(launch, checkpoint)
         # Only a Python process of ftrain's can bind a rank, before it executes the program.
-        if program == _NO_PYTHON and not launch.numa_binding:
+        if program == NO_PYTHON and not launch.numa_binding:
             return arguments
         return [sys.executable, "-u", *(["-m"] if job.module else []), program, *arguments]
 

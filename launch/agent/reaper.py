@@ -146,10 +146,10 @@ class Reaper:
         _kill_group(pid)
         signal_child(pid, signal.SIGKILL)
 
-    def terminate(self, pid: int) -> None:
-        """SIGTERM a watched child; nothing happens when it has ended."""
+    def terminate(self, pid: int, number: int = signal.SIGTERM) -> None:
+        """Signal a watched child; nothing happens when it has ended."""
         if pid in self._watched:
-            signal_child(pid, signal.SIGTERM)
+            signal_child(pid, number)
 
     def signal_group(self, pid: int, number: int) -> None:
         """Signal a watched child and its process group; nothing happens when it has ended."""

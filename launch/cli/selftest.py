@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from ftrain.comms.errors import UsageError
-from ftrain.comms.host.process import STOP_SIGNALS
+from ftrain.comms.host.process import LAUNCHER_SIGNALS
 from ftrain.comms.transport.addresses import check_interfaces
 from ftrain.configs.parser.resolve import resolve
 from ftrain.configs.schema import FtrainConfig
@@ -50,7 +50,7 @@ def selftest_command(tokens: Sequence[str]) -> int:
     given = config.launch.nproc_per_node > 1 or any(
         override.lstrip("+").startswith("launch.nproc_per_node=") for override in request.overrides
     )
-    for number in (*STOP_SIGNALS, signal.SIGHUP):  # end the launch, and clean up
+    for number in LAUNCHER_SIGNALS:  # end the launch, and clean up
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler)
     for note in request.notes:

@@ -23,7 +23,7 @@ from pathlib import Path
 from ftrain.comms.environment import command_environment
 from ftrain.comms.errors import FtrainError, UsageError
 from ftrain.comms.host.process import (
-    STOP_SIGNALS,
+    LAUNCHER_SIGNALS,
     describe_returncode,
     die_with_parent,
     stat_fields,
@@ -170,7 +170,7 @@ def _say(text: str) -> None:
 
 
 def _interrupt_on_stop() -> None:
-    for number in (*STOP_SIGNALS, signal.SIGHUP):
+    for number in LAUNCHER_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, signal.default_int_handler)
 

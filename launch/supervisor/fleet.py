@@ -453,6 +453,11 @@ class FleetSupervisor:
 
     def _stop(self, number: signal.Signals) -> None:
         """Every group saves and stops; a second Ctrl-C forces them, as it does a single job."""
+        children = [one.child for one in self._groups.values() if one.child and one.alive]
+        if number == signal.SIGUSR2 and len(children) + len(self._codes) == len(self._groups):
+            for child in children:  # each group stops unless its script handles the signal
+                child.kill(number)
+            return
         if self._stopping and number == signal.SIGINT:
             asyncio.get_running_loop().call_later(_FORCED_S, self._signal_groups, signal.SIGKILL)
         self._stopping = True

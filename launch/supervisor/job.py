@@ -37,6 +37,7 @@ from ftrain.comms.environment import (
 )
 from ftrain.comms.errors import AuthenticationError, FtrainError
 from ftrain.comms.files.background import briefly, off_loop
+from ftrain.comms.host.process import has_handler
 from ftrain.comms.job import JobSpec, launch_id
 from ftrain.comms.protocol.messages import (
     CTRL_C,
@@ -457,6 +458,8 @@ class JobSupervisor:
     # ------------------------------------------------------------------ stopping
 
     def _stop(self, number: signal.Signals) -> None:
+        if number == signal.SIGUSR2 and self._offer_to_script(number):
+            return
         interrupt = number == signal.SIGINT
         self.interrupted |= interrupt
         grace_s = self._job.config.launch.stop_grace_s
@@ -485,6 +488,17 @@ class JobSupervisor:
         self._console.line(f"ftrain: {cause}: saving and stopping (up to {limit_s:g} s{hint})")
         self._send(StopRequest(cause))
         self._processes.spawn(self._stop_limit(grace_s))
+
+    def _offer_to_script(self, number: signal.Signals) -> bool:
+        """Passes a signal to the agents, which stop the job unless the script handles it.
+
+        Returns False, and sends nothing, if no agent is ready for the signal.
+        """
+        children = [agent.child for agent in self._agents if agent.child and agent.alive]
+        ready = [child for child in children if has_handler(child.pid, number)]
+        for child in ready:
+            child.kill(number)
+        return bool(ready)
 
     def _drain(self) -> None:
         """Drains this node: forwards SIGTERM to the agent, and starts a time limit.
@@ -921,7 +935,7 @@ class JobSupervisor:
                 code, self.launch = message.data.get("exit_code"), str(message.data.get("launch"))
                 self.led_last, self.saw_end = coordinates_here(self._job), True
                 self.repeats = bool(message.data.get("repeats"))
-                self._processes.finish(code if isinstance(code, int) else EXIT_FAILED)
+                self._end_with_job(code if isinstance(code, int) else EXIT_FAILED)
                 self.commands.saved_step = cast("int | None", message.data.get("saved_step"))
                 self.commands.has_lost_steps = self.bucket.is_direct and bool(self._console.unsaved)
                 if message.data.get("by_user"):
@@ -931,6 +945,10 @@ class JobSupervisor:
                 if is_last and not self._job.config.fleet.directory:
                     self._console.show_unsaved()  # so that this message is the last line
                 self._console.notice(message)
+
+    def _end_with_job(self, code: int) -> None:
+        """Ends the launch, because the coordinator has ended the job with this exit code."""
+        self._processes.finish(code)
 
     # ------------------------------------------------------------------ the ranks' output
 

@@ -20,7 +20,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import IO, Any, TypeVar
 
 from ftrain.comms.environment import NOTIFY_FD_VARIABLE, notify_descriptor
-from ftrain.comms.host.process import STOP_SIGNALS, hold_stop_signals
+from ftrain.comms.host.process import LAUNCHER_SIGNALS, hold_stop_signals
 from ftrain.comms.timers import sleep_aligned
 from ftrain.launch.common.output.console import Console
 from ftrain.launch.common.processes.cannot_start import (
@@ -35,7 +35,6 @@ from ftrain.recovery.protocol.membership.records import EXIT_FAILED
 
 _T = TypeVar("_T")
 
-_STOP_SIGNALS = (*STOP_SIGNALS, signal.SIGHUP)
 _QUICK_S = 3.0  # a process that exits sooner than this never worked
 _BACKOFF_S = (0.1, 0.2, 0.4, 0.8, 1.6, 2.0)
 _START_RETRY_S = 1.0  # after the system refused to start a process
@@ -81,7 +80,7 @@ class ProcessSupervisor:
     async def running(self, on_stop: Callable[[signal.Signals], None]) -> AsyncIterator[None]:
         """Supervise inside the block; on leaving it, kill every descendant and cancel the tasks."""
         self._loop.add_signal_handler(signal.SIGCHLD, self.children.reap)
-        for number in _STOP_SIGNALS:
+        for number in LAUNCHER_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:  # nohup, or a background job
                 self._loop.add_signal_handler(number, on_stop, number)
         hold_stop_signals(False)  # a replica group starts with them blocked

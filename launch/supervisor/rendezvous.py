@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from ftrain.comms.errors import AuthenticationError, FtrainError, PeerLostError, UsageError
-from ftrain.comms.host.process import STOP_SIGNALS
+from ftrain.comms.host.process import LAUNCHER_SIGNALS
 from ftrain.comms.transport.addresses import format_address, is_loopback, listen_tcp, parse_address
 from ftrain.comms.transport.channel import Identity, connect_blocking
 from ftrain.configs.schema import LaunchConfig
@@ -224,7 +224,7 @@ def stoppable() -> Iterator[None]:
     def stop(number: int, frame: object) -> None:
         raise StoppedWaiting(f"{signal.Signals(number).name}: nothing runs here yet")
 
-    numbers = [n for n in (*STOP_SIGNALS, signal.SIGHUP) if signal.getsignal(n) != signal.SIG_IGN]
+    numbers = [n for n in LAUNCHER_SIGNALS if signal.getsignal(n) != signal.SIG_IGN]
     before = {number: signal.signal(number, stop) for number in numbers}
     try:
         yield

@@ -15,10 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from ftrain.comms.errors import FtrainError
-from ftrain.comms.host.process import die_with_parent
+from ftrain.comms.host.process import LAUNCHER_SIGNALS, die_with_parent
 from ftrain.launch.common.processes.children import children_of
-
-_PASSED_ON = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP)
 
 
 def in_own_process(run: Callable[[], int]) -> int:
@@ -27,17 +25,17 @@ def in_own_process(run: Callable[[], int]) -> int:
     if own != 1 and not children_of(own):
         return run()
     # What comes before its receiver is ready waits.
-    signal.pthread_sigmask(signal.SIG_BLOCK, _PASSED_ON)
+    signal.pthread_sigmask(signal.SIG_BLOCK, LAUNCHER_SIGNALS)
     pid = os.fork()
     if pid == 0:
         die_with_parent(own)
         os.setpgid(0, 0)  # a Ctrl-C at the terminal comes once, through the parent
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, LAUNCHER_SIGNALS)
         _run_and_exit(run)
-    for number in _PASSED_ON:
+    for number in LAUNCHER_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:
             signal.signal(number, lambda number, _: _send(pid, number))
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, LAUNCHER_SIGNALS)
     while True:
         ended, status = os.wait()
         if ended == pid:

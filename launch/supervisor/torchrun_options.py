@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from ftrain.comms.errors import UsageError
-from ftrain.comms.host.process import STOP_SIGNALS
+from ftrain.comms.host.process import LAUNCHER_SIGNALS
 from ftrain.configs.parser.option_values import (
     ETCD_PORT,
     RANK_WORDS,
@@ -49,7 +49,7 @@ _ETCD_KEYS = {  # in --rdzv-conf, as the backends etcd and etcd-v2 spell them
     "etcd_prefix": "store.prefix",
 }
 _BACKENDS = ("ftrain", "static", "c10d", "etcd", "etcd-v2")
-_EXTRA_SIGNALS = ("SIGQUIT", "SIGUSR2", "SIGXCPU", "SIGALRM", "SIGURG", "SIGPWR")
+_EXTRA_SIGNALS = ("SIGXCPU", "SIGALRM", "SIGURG", "SIGPWR")
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,7 +245,7 @@ def _filter_list(text: str) -> str:
 
 
 def _signals(listed: Given) -> tuple[signal.Signals, ...]:
-    always = [number.name for number in (*STOP_SIGNALS, signal.SIGHUP)]
+    always = [number.name for number in LAUNCHER_SIGNALS]
     names = [name.strip() for name in listed.value.split(",") if name.strip()]
     for name in names:
         if name not in (*always, *_EXTRA_SIGNALS):

@@ -10,12 +10,16 @@ import asyncio
 import math
 import signal
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
+from itertools import chain
 
+from ftrain.comms.host.process import stat_fields
 from ftrain.comms.protocol.messages import JoinAnswer, NodeGone, StopRequest
 from ftrain.comms.transport.channel import Channel
 from ftrain.launch.common.coordination.leader_address import coordinates_here
 from ftrain.launch.common.output.notifications import Run, notification, post
+from ftrain.launch.common.processes.exits import all_children
 from ftrain.launch.common.processes.heartbeat import HeartbeatMonitor
 from ftrain.launch.common.run_files.user_requests import USER_STOP
 from ftrain.launch.common.validation.joining import JobBucket
@@ -37,12 +41,9 @@ class WatchingSupervisor(JobSupervisor):
 
     _unwatched = False  # the user has been told so
     _stopping = False
+    _outlasts_job = False  # the job has ended well, and this host's ranks decide its exit code
 
     def _start_nodes(self) -> None:
-        # torchrun's --signals-to-handle passes each signal on as it is.
-        for number in (signal.SIGUSR2, signal.SIGQUIT):
-            if callable(signal.getsignal(number)):
-                asyncio.get_running_loop().add_signal_handler(number, self._stop, number)
         super()._start_nodes()
         self._processes.spawn(self._report_outages())
 
@@ -59,6 +60,8 @@ class WatchingSupervisor(JobSupervisor):
             if (child := await service.run([*arguments, str(incarnation)])) is None:
                 return
             code = child.popen.returncode
+            if self._outlasts_job:
+                return
             if code:
                 self._send(NodeGone(node, incarnation, child.ended))
             # A new agent can only take part in a restart.
@@ -75,6 +78,43 @@ class WatchingSupervisor(JobSupervisor):
             self._console.line(f"ftrain: this host's ranks have {how}", kind)
             self._giving_up = True
             self._processes.finish(max(self._agent_codes))
+
+    def _end_with_job(self, code: int) -> None:
+        """The job may have ended well without a silent node, whose ranks are left alone."""
+        if code or not any(status != 0 for status in self._rank_statuses()):
+            self._processes.finish(code)
+        elif not self._outlasts_job:
+            self._outlasts_job = True
+            self._processes.spawn(self._await_ranks())
+
+    async def _await_ranks(self) -> None:
+        """An agent that works exits with its ranks' result.  A frozen one has not reaped them."""
+        children = [agent.child for agent in self._agents if agent.child and agent.alive]
+
+        def have_exited() -> bool:
+            return all(child.ended for child in children)
+
+        await wait_until(have_exited, _LAST_LINE_S)
+        if None in self._rank_statuses():
+            self._console.line("ftrain: waiting for the ranks that still run on this host")
+            while None in self._rank_statuses():
+                await asyncio.sleep(_POLL_S)
+            await wait_until(have_exited, _LAST_LINE_S)
+        codes = [child.popen.returncode for child in children]
+        if any(codes) or any(self._rank_statuses()) or self._stopping:
+            self._processes.fail("this host's ranks have ended with a failure or a signal")
+        self._processes.finish(0)
+
+    def _rank_statuses(self) -> list[int | None]:
+        """The wait status of each rank that its agent has not reaped; None for one that runs."""
+        agents = [agent.child.pid for agent in self._agents if agent.child and agent.alive]
+        statuses: list[int | None] = []
+        for pid in chain.from_iterable(map(all_children, agents)):
+            with suppress(OSError):  # it was reaped meanwhile
+                fields = stat_fields(pid)
+                if int(fields[3]) == pid:  # unlike the agent's helpers, it leads a session
+                    statuses.append(int(fields[49]) if fields[0] == "Z" else None)
+        return statuses
 
     def _stop(self, number: signal.Signals) -> None:
         if self._processes.finished:

@@ -66,8 +66,8 @@ from ftrain.launch.worker.preloader import Preloader, UnsafeImportError
 from ftrain.launch.worker.program import Program, compile_script
 from ftrain.launch.worker.seeding import seed_rank
 from ftrain.launch.worker.tcp_store import serve_store
-from ftrain.runtime import entry
 from ftrain.runtime.base.patching.switches import disable
+from ftrain.runtime.base.stop_signals import STOPS
 
 _AGENT_GONE = 3  # exit code of a copy
 _LATE_IMPORTS = 4  # exit code of a copy
@@ -378,8 +378,7 @@ def _guard_descendants() -> None:
     A handler that does nothing (instead of "ignore") is undone by exec; forked children undo it
     here.  They also die with the rank: DataLoader workers would look for it every 5 s only.
     """
-    for number in STOP_SIGNALS:
-        signal.signal(number, _on_stop_signal)
+    handler = STOPS.install(TelemetryPage(TELEMETRY_FD))
     rank = os.getpid()
     forking = threading.local()
 
@@ -394,7 +393,7 @@ def _guard_descendants() -> None:
 
     def in_child() -> None:
         for number in STOP_SIGNALS:
-            if signal.getsignal(number) is _on_stop_signal:
+            if signal.getsignal(number) is handler:
                 default = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
                 signal.signal(number, default)
         if forking.from_main and forking.pid == rank:  # ends with the forking thread
@@ -402,17 +401,6 @@ def _guard_descendants() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
 
     os.register_at_fork(before=before, after_in_parent=in_parent, after_in_child=in_child)
-
-
-def _on_stop_signal(number: int, frame: types.FrameType | None) -> None:
-    """The agent has the same signal, and stops the whole group at one boundary.
-
-    A script without a Session loop has no boundaries: the agent sends it SIGTERM, as torchrun does.
-    """
-    # A script's own handler may call this one, and then decides itself when to exit.
-    unhandled = number == signal.SIGTERM and signal.getsignal(number) is _on_stop_signal
-    if unhandled and entry.stop_requested():
-        os._exit(128 + number)
 
 
 def _bind_to_agent(agent_pid: int, copy_pid: int) -> None:

@@ -1,5 +1,6 @@
-"""Makes a launch exit with code 75 if the script reacts to a stop signal by ending its training.
+"""A launched rank's stop signals: ftrain's handler, and what follows from the script's own.
 
+A launch exits with code 75 if the script reacts to a stop signal by ending its training.
 Such a script leaves its loop before the ranks agree on a step to stop at, and exits with code 0.
 The launcher would take that for the end of the run, and the scheduler would not requeue it.
 """
@@ -28,11 +29,61 @@ class StopSignals:
 
     def __init__(self) -> None:
         self._rank_pid = 0
+        self._fallback = self._on_signal  # one object, so that it can be recognized
+        self._orders: TelemetryPage | None = None  # has the agent's order to end the script
+        self._has_obeyed = self._was_blocked = False
         self._ours: list[object] = []  # handlers
         self._page: TelemetryPage | None = None  # while steps are left to train
         self._handled_s: float | None = None  # when a handler of the script last ran
         # Makes a context in which those handlers run.
         self.around_handler: weakref.WeakMethod[_Context] | None = None
+
+    def install(self, page: TelemetryPage) -> Callable[[int, FrameType | None], None]:
+        """Handle the stop signals until the script does.  Returns the handler."""
+        self._orders = page
+        for number in STOP_SIGNALS:
+            signal.signal(number, self._fallback)
+        if ordered := page[Word.STOP_SIGNAL]:  # it came while the signals were ignored
+            os._exit(128 + ordered)
+        return self._fallback
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        """The agent has the same signal, and stops the whole group at one boundary.
+
+        A script without a Session loop has no boundaries: the agent signals it, as torchrun does.
+        """
+        # A script's own handler may call this one, and then decides itself when to exit.
+        if self._orders is None or not self._is_unhandled(number):
+            return
+        if number != self._orders[Word.STOP_SIGNAL]:
+            if number == signal.SIGUSR2:
+                os.kill(os.getppid(), signal.SIGUSR1)
+            return
+        self._has_obeyed = True
+        if not self._is_unhandled(signal.SIGTERM):
+            signal.raise_signal(signal.SIGTERM)
+        elif number == signal.SIGINT:
+            raise KeyboardInterrupt
+        else:
+            os._exit(128 + number)
+
+    def _is_unhandled(self, number: int) -> bool:
+        return signal.getsignal(number) is self._fallback
+
+    def end_if_blocked(self) -> None:
+        """For another thread: end a script without a handler whose main thread is in native code.
+
+        Python runs no handler there, and a rendezvous with ranks that have left never returns.
+        """
+        page = self._orders
+        if page is None or self._has_obeyed or not (number := page[Word.STOP_SIGNAL]):
+            return
+        if not (self._is_unhandled(number) and self._is_unhandled(signal.SIGTERM)):
+            return
+        # A script that trains may save on KeyboardInterrupt, and one that starts has had a chance.
+        if number != signal.SIGINT or (self._was_blocked and not page[Word.COUNTED_STEP]):
+            os._exit(128 + number)
+        self._was_blocked = True
 
     def before_script(self) -> None:
         """Record the rank's pid, whose parent is the agent, and ftrain's own handlers."""

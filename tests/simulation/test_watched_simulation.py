@@ -31,8 +31,10 @@ FAULTS += ("signal", "signal")  # it has fewer targets
 class Node:
     """An agent, whose ranks need all others to train, and fail some time after a peer has."""
 
-    def __init__(self, number, incarnation):
-        self.machine = NodeMember(node=number, incarnation=incarnation, local_world=1, host="h")
+    def __init__(self, number, incarnation, *, watch=True):
+        self.machine = NodeMember(
+            node=number, incarnation=incarnation, local_world=1, host="h", watch=watch
+        )
         self.epoch = 0
         self.has_ranks = False
         self.exited = False
@@ -42,6 +44,8 @@ class Node:
 
 
 class World:
+    exit_ticks = 1500
+
     def __init__(self, seed, kind=WatchedMembership):
         self.rng = random.Random(seed)
         self.kind = kind
@@ -160,7 +164,7 @@ class World:
 
     def tick_coordinator(self):
         if self.coordinator is None and self.now >= self.down_until:
-            timeouts = {"join_ticks": 1500, "exit_ticks": 1500}
+            timeouts = {"join_ticks": 1500, "exit_ticks": self.exit_ticks}
             self.coordinator = self.kind(
                 nodes=self.size,
                 hard=self.stored,
@@ -266,6 +270,55 @@ class SlowToStop(World):
 def test_a_signal_stays_the_cause_after_the_agent_has_exited():
     world = SlowToStop().run()
     assert world.stored.incident.nodes == ((1, "was lost: SIGTERM"),)
+
+
+class LastWork(World):
+    """Node 0's agent is frozen while its ranks work on alone, and thaws after the job's end."""
+
+    exit_ticks = LEASE
+
+    def __init__(self, seed, *, watch):
+        super().__init__(seed)
+        self.size, self.has_deaths = 2, False
+        self.nodes = [Node(0, 1, watch=watch), Node(1, 1)]
+        self.node_codes = []
+
+    def tick_ranks(self):
+        first, second = self.nodes
+        if second.has_ranks and first.has_ranks and self.now > FAULTS_END + 10 * LEASE:
+            first.frozen_until = 6000
+            second.has_ranks = False
+            second.machine.ranks_done(second.epoch)
+
+    def perform(self, node, effect):
+        super().perform(node, effect)
+        if isinstance(effect, effects.Exit) and node is self.nodes[0]:
+            self.node_codes.append(effect.code)
+
+    def thaw(self):
+        self.nodes[0].frozen_until = 0
+        for _ in range(5 * LEASE):
+            self.now += 1
+            self.tick_coordinator()
+            self.network.deliver(self.now, self.receive)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_ranks_at_work_outlive_the_job_and_decide_their_nodes_exit_code(fails):
+    for seed in range(10):
+        world = LastWork(seed, watch=True).run()
+        world.thaw()
+        node = world.nodes[0]
+        assert (world.exit_code, node.has_ranks, world.node_codes) == (0, True, [])
+        world.fail(node) if fails else node.machine.ranks_done(node.epoch)
+        for _ in range(3):  # each answer leads to the next effect
+            world.pump_node(0)
+        assert world.node_codes == [int(fails)]
+
+
+def test_a_node_that_ends_its_ranks_with_the_job_is_caught():
+    with pytest.raises(AssertionError, match="healthy ranks are killed"):
+        LastWork(0, watch=False).run().thaw()
 
 
 class StopsAtAnySignal(WatchedMembership):

@@ -16,7 +16,7 @@ from ftrain.launch.common.validation.script import Script
 
 # From a supervisor to its coordinator or agent when its launch is over.  The stop signals can't say
 # that, because a scheduler may send them to every process.
-END_SIGNAL = signal.SIGUSR2
+END_SIGNAL = signal.SIGRTMAX
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

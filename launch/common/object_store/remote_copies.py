@@ -49,6 +49,7 @@ from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.versions import Survey
 from ftrain.comms.errors import CorruptionError, FtrainError, ObjectStoreError, StateError
 from ftrain.comms.files.background import off_loop
+from ftrain.comms.host.process import LAUNCHER_SIGNALS
 from ftrain.comms.monitoring.events import EventLog
 from ftrain.comms.protocol.messages import VersionId
 from ftrain.configs.schema import CheckpointConfig
@@ -66,7 +67,6 @@ _SMALL_S_MAX = 600.0  # for a request that moves no version
 STALL_S = 300.0  # without progress
 _QUIET_S = 2.0  # what takes longer is said
 _MIB = 1 << 20
-_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGHUP)
 
 Say = Callable[[str], None]
 Spread = Callable[[DurableVersion, Move], Awaitable[FilesByNode]]
@@ -499,7 +499,7 @@ async def until_stopped(work: Coroutine[Any, Any, object], timeout_s: float) -> 
     """
     loop = asyncio.get_running_loop()
     task = loop.create_task(work)
-    for number in _STOP_SIGNALS:
+    for number in LAUNCHER_SIGNALS:
         if signal.getsignal(number) is not signal.SIG_IGN:  # nohup, or a background job
             loop.add_signal_handler(number, task.cancel if number == signal.SIGINT else _ignore)
     try:

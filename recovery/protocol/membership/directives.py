@@ -89,7 +89,8 @@ def directive_of(
     if phase is Phase.PAUSING:
         order = Order.PAUSE if hard.stop_step < 0 else Order.STOP_AT
         park = Park.MOVE if hard.leaving else Park.NO  # the script must not take a swap for its end
-        return Directive(hard.epoch, order, stop_step=hard.stop_step, reason=reason, park=park)
+        pause = Directive(hard.epoch, order, stop_step=hard.stop_step, reason=reason, park=park)
+        return replace(pause, signal=hard.stop_signal)
     if phase in (Phase.SAVING, Phase.STARTING, Phase.RUNNING) and flush is not None:
         # What is to be written may wait for managers that do not know of each other yet.
         return Directive(

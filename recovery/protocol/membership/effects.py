@@ -266,6 +266,7 @@ class HoldRanks:
 
     epoch: int
     park: Park = Park.NO  # once released they park, and the answer is ``ranks_parked``
+    signal: str = "SIGTERM"  # what a script without a Session loop gets instead
 
 
 @dataclass(frozen=True, slots=True)

@@ -110,6 +110,18 @@ class JobNodes:
         return max((report.counted_step for report in current), default=-1)
 
     @property
+    def runs_without_session(self) -> bool:
+        """Whether the script runs no Session loop, or is starting and may never run one."""
+        hard = self._journal.hard
+        if self.counted_step >= 0:
+            return True
+        if hard.formation is None or hard.formation.restore.version is not None:
+            return False
+        reports = self.member_reports()
+        is_starting = all(r.epoch == hard.epoch and r.updates.step_offset is None for r in reports)
+        return is_starting and any(report.without_session for report in reports)
+
+    @property
     def furthest_step(self) -> int:
         """The step that the ranks have reached, with or without a Session loop."""
         return max(self.reached_step, self.counted_step)

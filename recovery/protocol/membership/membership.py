@@ -415,6 +415,7 @@ class Membership:
         self._checkpoints.hear(report)
         self._hear_signals(report)
         self._memory.hear(self._phase, report)
+        self._last_save.hear(report)
 
     def _hear_signals(self, report: NodeReport) -> None:
         if signals := self._nodes.drains.stop_signals(report):
@@ -677,10 +678,11 @@ class Membership:
 
     def _pausing(self) -> None:
         """The ranks take a snapshot at a common step, for a drain, swap, resize or stop."""
-        if timeout := self._resizing.check_exit(self._clock.grace_ticks // 2):
+        if timeout := self._resizing.check_exit(self._clock.grace_ticks):
             self._apply(timeout)
         elif trouble := self._trouble(started=True):
-            self._break(trouble)
+            if not self._pauses.awaits_script():
+                self._break(trouble)
         elif ended := self._pauses.call_off():
             self._apply(ended)
         elif pauses_to_swap(self._phase, self.hard):
@@ -833,6 +835,8 @@ class Membership:
         self._commit.abort()
         self._journal.update(requeues=requeues.counted(self.hard))
         exit_code, reason = requeues.final_end(self.hard, exit_code, reason)
+        if not exit_code and self._last_save.has_stopped_learning:
+            exit_code = EXIT_FAILED
         reason += saving.timeout_cost(self.hard, self._nodes.reached_step)
         self._journal.update(ended=exit_code, end_reason=reason)
         self._enter(Event.OVER, reason)

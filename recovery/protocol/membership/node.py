@@ -69,6 +69,7 @@ from ftrain.recovery.protocol.membership.effects import (
     ReleaseRanks,
     UpdatePeers,
 )
+from ftrain.recovery.protocol.membership.records import EXIT_FAILED
 
 REPORT_EVERY_TICKS = 5
 _WITHDRAWN_MAX = 8  # versions named in a report
@@ -179,6 +180,8 @@ _NOTHING_YET: Mapping[str, object] = MappingProxyType(
         "phases": Phases(),
         "step": 0,
         "counted_step": -1,
+        "without_session": False,
+        "learning_stopped": False,
         "step_max": 0,
         "kept_max": 0,
         "kept_min": -1,
@@ -212,7 +215,7 @@ class NodeMember:
     something happened, with the next tick when only progress did, else every
     ``report_every_ticks``.  In a large job, the last two wait for ``quiet_ticks``.  Its other
     inputs are the engine's answers; each names the epoch that it is about, and is dropped when that
-    has passed.
+    has passed.  With ``watch``, ranks at work outlive a job that has ended well without them.
     """
 
     def __init__(
@@ -227,6 +230,7 @@ class NodeMember:
         report_every_ticks: int = REPORT_EVERY_TICKS,
         quiet_ticks: int = 0,
         memory_limit_bytes: int = 0,
+        watch: bool = False,
     ) -> None:
         report = NodeReport(node, incarnation, 0, 0, NodeState.IDLE, local_world, host, "")
         self._report = replace(
@@ -234,6 +238,7 @@ class NodeMember:
         )
         self._report_every_ticks = report_every_ticks
         self._quiet_ticks = quiet_ticks
+        self._watch = watch
         self._ticks = 0
         self._phase = Phase.IDLE
         self._epoch = 0
@@ -397,7 +402,7 @@ class NodeMember:
             if wanted.order in (Order.PAUSE, Order.STOP_AT) and not self._holding:
                 self._holding = True
                 self._tell(can_park=self._report.can_park and bool(wanted.park))
-                self._effects.append(HoldRanks(self._epoch, wanted.park))
+                self._effects.append(HoldRanks(self._epoch, wanted.park, wanted.signal))
             if wanted.order is Order.STOP_AT and self._stop_step < 0:
                 self._stop_step = wanted.stop_step
                 self._effects.append(ReleaseRanks(self._epoch, wanted.stop_step))
@@ -501,8 +506,12 @@ class NodeMember:
         self._enter(Event.KILL)
 
     def _leave(self, code: int) -> None:
+        outlives_job = self._watch and not code and self._wanted.epoch == self._epoch
+        if outlives_job and self._phase in (Phase.FORKING, *_AT_WORK):
+            return
         if self._phase in (Phase.IDLE, Phase.STOPPED, Phase.DONE):
-            self._effects.append(Exit(code))
+            has_failed = outlives_job and self._report.failures
+            self._effects.append(Exit(EXIT_FAILED if has_failed else code))
             self._enter(Event.LEAVE)
         elif self._phase not in (Phase.KILLING, Phase.EXITING):
             self._kill()
@@ -677,10 +686,15 @@ class NodeMember:
             self._tell(step=step, step_max=step_max, kept_max=kept_max, loss=loss, step_s=step_s)
             self._tell(kept_min=kept_min)
 
-    def counted(self, step: int, step_s: float = 0.0) -> None:
+    def counted(self, step: int, step_s: float = 0.0, *, without_session: bool = False) -> None:
         """The optimizer steps of a script that runs no Session loop, else -1; their mean time."""
         if self._phase not in _AT_REST:
-            self._tell(counted_step=step, counted_step_s=step_s)
+            self._tell(counted_step=step, counted_step_s=step_s, without_session=without_session)
+
+    def learning(self, epoch: int, *, stopped: bool) -> None:
+        """The loss scaler has begun or ceased to skip every update."""
+        if epoch == self._epoch:
+            self._tell_now(learning_stopped=stopped)
 
     def checked(self, check: RestartCheck) -> None:
         """The local ranks have compared the steps that they repeat."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from ftrain.comms.protocol.messages import (
+    CTRL_C,
     EarlierHangs,
     FailureKind,
     Formation,
@@ -31,6 +32,7 @@ EXIT_STOPPED = 79  # in place of 75 after `ftrain stop`: saved, but don't run me
 EXIT_FORCED = 130
 _NEW_STARTS_MAX = 3  # in a launch; a further one counts as a failure
 _HANG_KINDS = (FailureKind.GIL, FailureKind.STALL, FailureKind.DESYNC)
+_PASSED_ON = ("SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1")  # the script was offered SIGUSR2 before
 _BUG_KINDS = (FailureKind.EXCEPTION, FailureKind.EXIT, FailureKind.CUDA_OOM, FailureKind.DESYNC)
 
 
@@ -149,6 +151,8 @@ class MembershipHard:
     leaving: tuple[tuple[int, str], ...] = ()  # the ranks pause to replace these nodes, and why
     timed_out_at: int = -1  # the boundary that they had reached when a pause gave up
     timed_out_on_notice: bool = False  # a cloud's notice had set its deadline
+    script_killed: bool = False  # it has no Session loop, and has outlasted a stop's grace period
+    learning_stopped: bool = False  # as the newest formation's ranks have last reported
     incident: OpenIncident | None = None
     ended: int = -1  # exit code, once the job is over
     end_reason: str = ""
@@ -180,6 +184,14 @@ class MembershipHard:
     def ending(self) -> bool:
         """Whether the job is to end once it is saved."""
         return bool(self.stop_cause or self.giving_up)
+
+    @property
+    def stop_signal(self) -> str:
+        """The signal that has asked for the stop; SIGTERM if something else has."""
+        name = self.stop_cause.partition(" ")[0]
+        if name == CTRL_C:
+            return "SIGINT"
+        return name if name in _PASSED_ON else "SIGTERM"
 
     @property
     def ends_on_hardware(self) -> bool:
@@ -354,6 +366,8 @@ def failure_repeats(hard: MembershipHard, max_restarts: int) -> bool:
     Signals, hangs, GPU errors and lost peers don't count, because a host may be their cause.
     Nor does an error that can pass.
     """
+    if hard.ended == EXIT_FAILED and hard.learning_stopped and hard.incident is None:
+        return not hard.stop_cause
     if hard.ended != EXIT_FAILED or hard.incident is None or hard.ends_on_hardware:
         return False
     trouble = Trouble(hard.incident.failures, hard.incident.nodes).telling()

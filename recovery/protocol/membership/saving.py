@@ -200,6 +200,8 @@ class FinalSave:
         if durable is not None:
             return self.end_saved(hard, durable.step, before=True)
         stopped = f"stopped ({hard.stop_cause}) with nothing to save"
+        if hard.script.step or hard.script_killed:
+            stopped = f"stopped ({hard.stop_cause}), and only the script's own saves are kept"
         return hard.exit_code(EXIT_SAVED), hard.giving_up or stopped
 
     def end_lost(self, hard: MembershipHard, absences: Sequence[str]) -> _End:
@@ -296,6 +298,8 @@ def saved_end(hard: MembershipHard, step: int, *, before: bool) -> str:
 
 def timeout_cost(hard: MembershipHard, reached: int) -> str:
     """What to add to a job's last message if its pause has timed out and steps are lost."""
+    if hard.script_killed:
+        return "; the script was killed when its time to exit ran out: raise launch.stop_grace_s"
     lost = max(hard.timed_out_at, reached) - (hard.durable.step if hard.durable else 0)
     text = timeout_text(lost, noticed=hard.timed_out_on_notice)
     return f"; {text}" if hard.timed_out_at >= 0 and lost > 0 else ""

@@ -38,7 +38,7 @@ class Event(StrEnum):
     ALL_ENDED = "every rank ended by itself"
     ENDED = "all ranks stopped at the agreed step"
     REFUSED = "the final checkpoint can't be written"
-    PAUSE = "a node is to be replaced"
+    PAUSE = "a node is to be replaced, or a script that is starting gets a stop's signal"
     RESIZE = "the number of nodes is to change"
     SAVED = "what can be saved is saved, and the job goes on"
     OVER = "the job is over"
@@ -70,6 +70,7 @@ TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = MappingProxyType(
         },
         Phase.STARTING: {
             Event.ALL_RUN: Phase.RUNNING,
+            Event.PAUSE: Phase.PAUSING,
             Event.BROKEN: Phase.STOPPING,
             Event.STOP_ASKED: Phase.STOPPING,
             Event.OVER: Phase.FINISHED,

@@ -102,6 +102,8 @@ class OverflowObserver(StepObserver):
             with self._lifecycle.in_phase(Phase.UNTRACKED):
                 self._unread[-1].arrived.synchronize()
             self._judge()
+        if last and not self._rewinds:  # ranks that have restored the last step judge no update
+            self._report_if_stopped()
         if self._streak is None or not (self._reported and self._rewinds):
             return None
         return NumericsError(_stopped_text(self._streak), FailureKind.OVERFLOW, self._streak.step)
@@ -129,11 +131,15 @@ class OverflowObserver(StepObserver):
             self._streak = after_update(before, update.step, skipped, scale, update.hysteresis)
             if self._streak is None:
                 self._applied(update.step, before)
-            elif self._streak.stopped and not self._reported:
-                self._reported, text = True, _stopped_text(self._streak)
-                advice = _ADVICE.format(run=shlex.quote(self._generation.environment.run_dir))
-                text = text if self._rewinds else f"{text}. {advice}"
-                self._report(Action.LEARNING_STOPPED, self._streak.step, text)
+            else:
+                self._report_if_stopped()
+
+    def _report_if_stopped(self) -> None:
+        if self._streak is not None and self._streak.stopped and not self._reported:
+            self._reported, text = True, _stopped_text(self._streak)
+            advice = _ADVICE.format(run=shlex.quote(self._generation.environment.run_dir))
+            text = text if self._rewinds else f"{text}. {advice}"
+            self._report(Action.LEARNING_STOPPED, self._streak.step, text)
 
     def _applied(self, step: int, ended: Streak | None) -> None:
         if self._wants_checkpoint:

@@ -73,7 +73,7 @@ def protect_worker() -> None:
     if _protected_pid == os.getpid():
         return
     _protected_pid = os.getpid()
-    for number in (signal.SIGINT, signal.SIGUSR1):
+    for number in (signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):
         if signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler):
             signal.signal(number, lambda *_: None)  # unlike SIG_IGN, exec undoes a handler
     # Python's handlers are not told the sender, so a thread waits for the blocked signal.

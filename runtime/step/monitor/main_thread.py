@@ -15,6 +15,7 @@ from ftrain.comms.protocol.phases import Where
 from ftrain.recovery.protocol.diagnosis.idle_ranks import idle_interval_s
 from ftrain.runtime.base.patching.catalog import DIAGNOSIS
 from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.base.stop_signals import STOPS
 from ftrain.runtime.step.monitor.collective_count import collectives_enqueued
 from ftrain.runtime.step.monitor.frames import FRAMES_MAX, place_of, read_stack
 from ftrain.runtime.step.monitor.unlisted_thread import UnlistedThread
@@ -39,6 +40,7 @@ def _run(page: TelemetryPage, thread: int, interval_s: float) -> None:
     pause = _thread.allocate_lock()  # a script may replace time.sleep
     pause.acquire()
     while not pause.acquire(timeout=interval_s):
+        STOPS.end_if_blocked()
         page[Word.MAIN_WHERE], page[Word.MAIN_STACK] = read_stack(thread, locate)
         page[Word.MAIN_COLLECTIVES] = max(0, collectives_enqueued(exact=False))
         page[Word.MAIN_USES_GPU] = cuda_in_use()

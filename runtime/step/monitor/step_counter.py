@@ -112,12 +112,6 @@ def report_step(step: int, *, resumed: bool = False) -> bool:
     return _counter is not None
 
 
-def stop_requested() -> bool:
-    """Whether the agent has asked for a stop that no Session loop will carry out."""
-    # A signal's handler runs after the current torch call, when the pause may be over already.
-    return _counter is not None and bool(_counter.page[Word.PAUSE] or _counter.page[Word.STOP_AT])
-
-
 class StepCounter:
     """Writes the count to ``page``.  Several optimizers that take turns make one step together."""
 

@@ -97,7 +97,7 @@ while True: train()
         launch.popen.terminate()
         assert launch.wait(20) == 75
         assert (tmp_path / "saved").exists()
-        assert "with nothing to save" in launch.shown
+        assert "only the script's own saves are kept" in launch.shown
 
 
 @pytest.mark.end_to_end

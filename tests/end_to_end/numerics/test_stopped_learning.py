@@ -51,9 +51,9 @@ def test_a_collapse_is_reported_and_both_stores_keep_a_checkpoint_despite_a_kill
         receiving() as hook,
         running(tmp_path, *options, f"notify.url={hook.url}", awaited=awaited) as launch,
     ):
-        assert launch.wait(300) == 0
+        assert launch.wait(300) == 1
         assert hook.wait_for("learning_stopped")["data"] == {"step": 25}
-        assert "nothing was learned since step 25" in hook.wait_for("finished")["text"]
+        assert "nothing was learned since step 25" in hook.wait_for("failed")["text"]
     text = "learning has stopped at step 25: 36 of the 36 updates since were skipped"
     assert launch.shown.count(text) == len(launch.events("incident")) == 1
     assert steps_in(launch.run_dir / "checkpoints") == steps_in(tmp_path / "remote") == [20, 70, 80]
@@ -66,7 +66,10 @@ def test_a_collapse_is_reported_and_both_stores_keep_a_checkpoint_despite_a_kill
 
 def test_a_collapse_in_the_first_interval_leaves_a_checkpoint(tmp_path):
     with running(tmp_path) as launch:
-        assert launch.wait(300) == 0
+        assert launch.wait(300) == 1
+    with running(tmp_path) as launch:  # a scheduler's retry must not turn that into a success
+        assert launch.wait(300) == 1
+    assert "nothing was learned since step 25" in launch.shown
     last, first = DurableStore(launch.run_dir / "checkpoints").versions()
     assert first.step < last.overflows_since == 25
 

@@ -87,12 +87,3 @@ def test_a_compiled_step_is_not_recompiled(tmp_path):
     plain = graphs()
     with closing(StepCounter(TelemetryPage(-1), tmp_path / "hashes")):
         assert graphs() == plain
-
-
-@pytest.mark.parametrize("word", [Word.PAUSE, Word.STOP_AT])
-def test_a_stop_is_seen_during_the_pause_and_after_it(tmp_path, monkeypatch, word):
-    with closing(StepCounter(TelemetryPage(-1), tmp_path / "hashes")) as counter:
-        monkeypatch.setattr(step_counter, "_counter", counter)
-        assert not step_counter.stop_requested()
-        counter.page[word] = 1
-        assert step_counter.stop_requested()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ftrain.comms.protocol.messages import VersionId
+from ftrain.comms.protocol.messages import NodeReport, VersionId
 from ftrain.recovery.protocol.membership import saving
 from ftrain.recovery.protocol.membership.decisions import (
     Awaited,
@@ -49,6 +49,20 @@ class LastSave:
         self._handovers = handovers
         self._final = final
         self._retry = retry
+
+    def hear(self, report: NodeReport) -> None:
+        """Remember whether learning has stopped, since the last save may outlast the reports."""
+        hard = self._journal.hard
+        places = hard.formation.places if hard.formation else ()
+        has_rank_0 = bool(places) and (report.node, report.epoch) == (places[0].node, hard.epoch)
+        if has_rank_0 and report.learning_stopped != hard.learning_stopped:
+            self._journal.update(learning_stopped=report.learning_stopped)
+
+    @property
+    def has_stopped_learning(self) -> bool:
+        """Whether the run ends while its updates are skipped.  A trainer's pause is no end."""
+        is_paused = any(report.updates.paused for report in self._nodes.member_reports())
+        return self._journal.hard.learning_stopped and not is_paused
 
     # ------------------------------------------------------------------ while the ranks exit
 

@@ -38,6 +38,7 @@ class Pauses:
         self._journal = journal
         self._nodes = nodes
         self._clock = clock
+        self._grace_ticks = clock.grace_ticks
         self._in_place = in_place
         self._checkpoints = checkpoints
         self._last_save = last_save
@@ -68,6 +69,9 @@ class Pauses:
         if hard.leaving and not self.without_snapshot():
             return self._end("the ranks have saved their step")
         timed_out = self.left_ticks() < 0
+        if timed_out and self._nodes.runs_without_session and not self._nodes.all_done():
+            self._journal.update(script_killed=bool(hard.stop_cause))
+            return self._end("the script has not exited in time")
         if timed_out and not self._last_save.lacks_only_exits:
             self._journal.update(
                 timed_out_at=self._nodes.reached_step, timed_out_on_notice=self.clock().noticed
@@ -82,6 +86,16 @@ class Pauses:
         # In a stop or a resize, the ranks exit after their snapshot.
         return self._last_save.after_pause(timed_out=timed_out)
 
+    def awaits_script(self) -> bool:
+        """Whether a script without a Session may still save, whatever has failed elsewhere."""
+        nodes = self._nodes
+        hard = self._journal.hard
+        if not (hard.stop_cause and nodes.runs_without_session) or self.left_ticks() < 0:
+            return False
+        current = (r for r in nodes.roster.present(nodes.members) if r.epoch == hard.epoch)
+        at_work = (NodeState.STARTING, NodeState.RUNNING)
+        return any(report.state in at_work and not report.failures for report in current)
+
     def without_snapshot(self) -> list[int]:
         """The members whose snapshot a drain or a swap still waits for."""
         return [report.node for report in self._nodes.member_reports() if not has_paused(report)]
@@ -91,6 +105,10 @@ class Pauses:
         nodes = self._nodes
         hard = self._journal.hard
         reports = nodes.member_reports()
+        if nodes.runs_without_session and (hard.stop_cause or nodes.drains.waited(nodes.members)):
+            # No save follows the script's own.  Machines often outlive a short notice.
+            clock = self.clock()
+            return max(clock.left_ticks, self._grace_ticks - clock.stop_ticks)
         # Without a snapshot to fall back on, nothing is gained by giving up.
         limited = bool(hard.leaving) or self._last_save.has_fallback
         if limited and hard.stop_cause:

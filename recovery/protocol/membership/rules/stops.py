@@ -76,8 +76,11 @@ class Stops:
     def during_start(self, *, cut_off: bool) -> Enter | None:
         """Stop ranks that are starting, unless their first step is ending: then they can pause.
 
+        A script without a Session gets its signal and its time instead.
         ``cut_off``: a link keeps that step from ending.
         """
+        if self._nodes.runs_without_session:
+            return Enter(Event.PAUSE, f"stopping: {self._journal.hard.stop_cause}")
         clock = self._clock
         reports = self._nodes.member_reports()
         restored = all(report.updates.step_offset is not None for report in reports)

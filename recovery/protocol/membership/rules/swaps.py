@@ -73,6 +73,10 @@ class Swaps:
             self._journal.update(leaving=self._all_leaving(swap.leaving).nodes)
             return None
         obstacle = self._in_place.obstacle(hard, phase, counted_step)
+        is_drain = self._nodes.drains.waited(self._nodes.members) > 0
+        has_ranks = phase in (Phase.STARTING, Phase.RUNNING)
+        if is_drain and has_ranks and self._nodes.runs_without_session:
+            return self._pause(swap.leaving, obstacle)  # the script may save on SIGTERM
         # Ranks that are starting, or run no Session loop, can't take a snapshot.
         if phase is not Phase.RUNNING or counted_step >= 0:
             return Restart(swap.leaving, obstacle)
