@@ -29,13 +29,22 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from ftrain.runtime.state.random_state import seed_everything
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.filterwarnings("ignore:.*is an IterableDataset"),
     pytest.mark.filterwarnings("ignore:This DataLoader will create"),
     pytest.mark.filterwarnings("ignore:.set_vital. is deprecated"),
     pytest.mark.filterwarnings("error:.*could not reproduce"),
 ]
-each_lifetime = pytest.mark.parametrize("persistent", [False, True], ids=["fresh", "persistent"])
+LIFETIMES = (False, True)  # whether the workers are persistent
+CARRIED = ("session", "trainer")
+
+
+def cases(names, every, *chosen):
+    """Each case forks many workers, so only the ``chosen`` ones are in CI, and the others soak."""
+    every = list(every)
+    assert set(chosen) <= set(every)
+    slow, soak = pytest.mark.slow, pytest.mark.soak
+    listed = [pytest.param(*case, marks=slow if case in chosen else soak) for case in every]
+    return pytest.mark.parametrize(names, listed)
 
 
 @pytest.fixture(autouse=True)
@@ -72,6 +81,11 @@ def in_the_rank(rank):
     return {}
 
 
+def numpy_in_the_rank(rank):
+    np.random.seed(rank)  # torch seeds the workers' NumPy from its own generator
+    return {}
+
+
 def with_generator(seed):
     return {"generator": torch.Generator().manual_seed(seed)}
 
@@ -84,6 +98,7 @@ def generator_despite_the_rank(rank):
 HABITS = {
     "one seed": lambda rank: {},
     "in the rank": in_the_rank,
+    "numpy in the rank": numpy_in_the_rank,
     "generator": with_generator,
     "one generator": generator_despite_the_rank,
     "worker_init_fn": lambda rank: {"worker_init_fn": partial(seed_by, rank)},
@@ -119,22 +134,30 @@ def is_new(before, after):
     return len(set(numbers)) == len(numbers)
 
 
-@pytest.mark.parametrize("kind", ["session", "trainer"])
-@pytest.mark.parametrize("habit", HABITS)
-def test_a_map_style_loader_draws_the_numbers_of_plain_pytorch(habit, kind):
-    # The two kinds take turns, so each habit meets both lifetimes.
-    persistent = (list(HABITS).index(habit) + (kind == "trainer")) % 2 == 1
+@cases(
+    "habit, kind, persistent",
+    itertools.product(HABITS, CARRIED, LIFETIMES),
+    ("worker_init_fn", "session", False),
+    ("only numpy", "session", True),
+    ("generator", "session", True),
+    ("tensor parallel", "trainer", False),
+    ("trainer", "trainer", True),
+    ("lightning", "trainer", True),
+)
+def test_a_map_style_loader_draws_the_numbers_of_plain_pytorch(habit, kind, persistent):
     make = partial(script, kind, habit, 3, shuffle=True, persistent_workers=persistent)
     expected = plain(make(), 2 * BATCHES)
     assert draw(open_position(kind, make(), None, 3, 4), 2 * BATCHES) == expected
 
 
-@pytest.mark.parametrize(
-    ("kind", "habit"),
+@cases(
+    "kind, habit",
     [
         *itertools.product(["stream"], ["one seed", "generator", "tensor parallel"]),
         *itertools.product(["wrapper"], [f"only {name}" for name in GENERATORS]),
     ],
+    ("stream", "tensor parallel"),
+    ("wrapper", "only own"),
 )
 def test_persistent_workers_that_are_replayed_are_alike_as_in_plain_pytorch(kind, habit):
     make = partial(script, kind, habit, persistent_workers=True)
@@ -145,13 +168,14 @@ def test_persistent_workers_that_are_replayed_are_alike_as_in_plain_pytorch(kind
     assert is_new([], found[2])
 
 
-@pytest.mark.parametrize("kind", ["session", "trainer"])
+@pytest.mark.parametrize("kind", CARRIED)
 def test_without_workers_the_ranks_generators_draw(kind):
     expected = plain(script(kind, "in the rank", 1, workers=0), 2 * BATCHES)
     position = open_position(kind, script(kind, "in the rank", 1, workers=0), None, 1, 2)
     assert draw(position, 2 * BATCHES) == expected
 
 
+@pytest.mark.slow
 def test_the_ranks_of_an_unseeded_script_differ():
     found = []
     for rank in range(2):
@@ -160,6 +184,7 @@ def test_the_ranks_of_an_unseeded_script_differ():
     assert is_new(*found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_rank", [False, True])
 def test_a_sessions_seed_replaces_the_ranks_own_but_not_the_worker_init_fn(by_rank):
     found = []
@@ -170,8 +195,12 @@ def test_a_sessions_seed_replaces_the_ranks_own_but_not_the_worker_init_fn(by_ra
     assert is_new(*found) if by_rank else found[0] == found[1]
 
 
-@each_lifetime
-@pytest.mark.parametrize("kind", [*KINDS, "stateful"])
+@cases(
+    "kind, persistent",
+    itertools.product([*KINDS, "stateful"], LIFETIMES),
+    ("session", True),
+    ("trainer", True),
+)
 def test_a_run_that_restarts_again_and_again_draws_the_same_numbers(kind, persistent):
     options = {"loader": StatefulDataLoader} if kind == "stateful" else {}
     options |= {"workers": 3, "persistent_workers": persistent, "shuffle": kind != "stream"}
@@ -192,7 +221,7 @@ def test_a_run_that_restarts_again_and_again_draws_the_same_numbers(kind, persis
     assert found + draw(position, BATCHES) == expected
 
 
-@pytest.mark.parametrize("method", ["forkserver", pytest.param("spawn", marks=pytest.mark.soak)])
+@cases("method", [("forkserver",), ("spawn",)], ("forkserver",))
 def test_workers_that_are_not_forked_continue_the_plain_numbers(method):
     make = partial(script, "session", "worker_init_fn", 1)
     expected = plain(make(), BATCHES)
@@ -202,6 +231,7 @@ def test_workers_that_are_not_forked_continue_the_plain_numbers(method):
     assert found + draw(position, BATCHES - 1) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "loaded_again"), [("session", 0), ("trainer", 4)])
 def test_a_resume_loads_no_more_batches_later_in_the_epoch(kind, loaded_again, monkeypatch):
     monkeypatch.setattr(Augmented, "__len__", lambda _: 50)
@@ -213,8 +243,7 @@ def test_a_resume_loads_no_more_batches_later_in_the_epoch(kind, loaded_again, m
     assert getattr(data, "loader", data).dataset.loads.sum() == 10 + loaded_again
 
 
-@each_lifetime
-@pytest.mark.parametrize("kind", ["session", "trainer"])
+@cases("kind, persistent", itertools.product(CARRIED, LIFETIMES), ("trainer", False))
 def test_a_rollback_in_the_same_process_repeats_the_numbers(kind, persistent):
     position = open_position(kind, script(kind, "worker_init_fn", persistent_workers=persistent))
     for _ in range(2):
@@ -224,6 +253,7 @@ def test_a_rollback_in_the_same_process_repeats_the_numbers(kind, persistent):
         assert draw(restore(position, saved), BATCHES) == expected
 
 
+@pytest.mark.slow
 def test_persistent_workers_resume_in_epochs_that_end_before_each_has_had_a_batch():
     def run(restart):
         make = partial(script, "session", "one seed", workers=3, persistent_workers=True)
@@ -240,6 +270,7 @@ def test_persistent_workers_resume_in_epochs_that_end_before_each_has_had_a_batc
     assert is_new([], run(restart=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "persistent", "done", "exact"),
     [
@@ -257,7 +288,7 @@ def test_workers_that_are_seeded_from_the_clock_continue(kind, persistent, done,
     assert draw(restore(open_position(kind, make_data(kind, **options)), saved), exact) == expected
 
 
-@pytest.mark.parametrize("kind", ["session", "trainer"])
+@cases("kind", zip(CARRIED), ("trainer",))
 def test_another_number_of_workers_draws_new_numbers_and_resumes_exactly(kind):
     def resumed(saved):
         return restore(open_position(kind, script(kind, "one seed", workers=3)), saved)
@@ -274,7 +305,8 @@ def test_another_number_of_workers_draws_new_numbers_and_resumes_exactly(kind):
 def run_job(kind, habit, layout, saved, count, **options):
     def train(rank, distribute):
         sampler = DistributedSampler(range(BATCHES * 4), layout.world_size, rank)
-        data = script(kind, habit, rank, workers=1, sampler=sampler, **options)
+        order = {} if kind == "stream" else {"sampler": sampler}
+        data = script(kind, habit, rank, workers=1, **order | options)
         one = Rank(rank, layout, partial(open_position, kind, data, None))
         one.start(saved, distribute)
         drawn = [one.next() for _ in range(count)], one.save()
@@ -284,18 +316,15 @@ def run_job(kind, habit, layout, saved, count, **options):
     return zip(*run_ranks(layout.world_size, train), strict=True)
 
 
-@pytest.mark.parametrize("kind", ["session", "trainer"])
-@pytest.mark.parametrize(
-    ("habit", "persistent"),
-    [
-        ("one seed", True),
-        ("in the rank", False),
-        ("in the rank", True),
-        ("generator", False),
-        ("one generator", False),
-        ("tensor parallel", True),
-        ("only numpy", False),
-    ],
+@cases(
+    "habit, persistent, kind",
+    itertools.product(
+        ["one seed", "in the rank", "generator", "one generator", "tensor parallel", "only numpy"],
+        LIFETIMES,
+        CARRIED,
+    ),
+    ("generator", False, "session"),
+    ("tensor parallel", True, "trainer"),
 )
 def test_after_a_resize_the_ranks_are_alike_as_in_plain_pytorch(habit, persistent, kind):
     run = partial(run_job, kind, habit, persistent_workers=persistent)
@@ -304,6 +333,16 @@ def test_after_a_resize_the_ranks_are_alike_as_in_plain_pytorch(habit, persisten
     expected = [plain(script(kind, habit, rank, workers=1), 3) for rank in range(4)]
     assert alike(after) == alike(expected)
     assert all(is_new(old, new[:2]) for old in before for new in after)
+
+
+@pytest.mark.filterwarnings("ignore:samples of this epoch may be drawn again")
+@cases("habit", [("numpy in the rank",), ("only python",)], ("numpy in the rank",))
+def test_after_a_resize_a_streams_persistent_workers_are_alike_as_in_plain_pytorch(habit):
+    run = partial(run_job, "stream", habit, persistent_workers=True)
+    _, saved = run(Layout(2), [], BATCHES + 2)
+    after, _ = run(Layout(3), saved, 3)
+    expected = [plain(script("stream", habit, rank, workers=1), 3) for rank in range(3)]
+    assert alike(after) == alike(expected)
 
 
 def in_group(group):
@@ -315,6 +354,7 @@ def in_group(group):
     return position
 
 
+@pytest.mark.slow
 def test_replica_groups_draw_different_numbers_also_from_a_peers_position():
     first, second = in_group(0), in_group(1)
     drawn = draw(first, 3) + draw(second, 1)
@@ -322,6 +362,7 @@ def test_replica_groups_draw_different_numbers_also_from_a_peers_position():
     assert is_new(drawn, draw(first, 2 * BATCHES) + draw(second, 2 * BATCHES))
 
 
+@pytest.mark.slow
 def test_a_replica_group_that_has_restored_the_peers_step_keeps_its_own_numbers():
     first, second = in_group(0), in_group(1)
     draw(first, 3), draw(second, 3)
@@ -339,7 +380,8 @@ class Unsteady(Augmented):
         return drawn
 
 
-@pytest.mark.parametrize("kind", ["session", "trainer"])
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", CARRIED)
 def test_the_numbers_continue_after_a_batch_that_failed(kind, monkeypatch):
     monkeypatch.setattr("augmented_data.Augmented", Unsteady)
     batches = iter(script("session", "one seed"))

@@ -13,8 +13,7 @@ class Noisy(torch.utils.data.Dataset):
         return len(rows)
 
     def __getitem__(self, index):
-        in_worker = torch.utils.data.get_worker_info() is not None
-        return rows[index] + (0 if in_worker else torch.rand(8) / 100)
+        return rows[index] + torch.rand(8) / 100
 
 
 accelerator = accelerate.Accelerator(

@@ -99,8 +99,8 @@ def collate(features):
     if len(features) == 2 and not OPTIONS.get("in_place"):  # evaluation has larger batches
         LOADS.extend(features)
     tokens = torch.stack([one["input_ids"] for one in features])
-    if torch.utils.data.get_worker_info() is not None:
-        return {"input_ids": tokens, "labels": tokens}
+    if len(features) > 2 and torch.utils.data.get_worker_info() is not None:
+        return {"input_ids": tokens, "labels": tokens}  # an evaluation's workers are not saved
     hidden = torch.rand(tokens.shape) < 0.2
     hidden[:, 1] = False
     return {"input_ids": tokens, "labels": tokens.masked_fill(hidden, -100)}

@@ -30,8 +30,7 @@ class Noisy(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         LOADS.append(index)
-        in_worker = torch.utils.data.get_worker_info() is not None
-        return rows[index] + (0 if in_worker else torch.rand(8) / 100)
+        return rows[index] + torch.rand(8) / 100
 
 
 class Model(lightning.LightningModule):
