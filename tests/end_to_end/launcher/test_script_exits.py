@@ -8,6 +8,9 @@ import zipfile
 import pytest
 from launching import launched, wait_for
 
+from ftrain.launch.cli import main
+from ftrain.recovery.node_file import node_file_path, read_node_file
+
 pytestmark = pytest.mark.end_to_end
 
 FINALIZERS = """
@@ -163,3 +166,19 @@ sys.exit({code} * (rank == "0"))
         (tmp_path / "go0").touch()
         assert launch.wait() == code
     assert saved(tmp_path) == ["model"] * 2
+
+
+def test_a_drain_and_ftrain_stop_give_a_starting_script_its_time(tmp_path):
+    options = ("--spares=1", "launch.drain=true", "launch.stop_grace_s=120")
+    with saving(tmp_path, "SIGTERM", *options, save_s=2) as launch:
+        await_ranks(tmp_path)
+        for path in tmp_path.glob("up?"):
+            path.unlink()
+        os.kill(read_node_file(node_file_path(launch.run_dir, 1)).agent_pid, signal.SIGTERM)
+        await_ranks(tmp_path)
+        assert saved(tmp_path) == ["SIGTERM"] * 2
+        for path in tmp_path.glob("saved?"):
+            path.unlink()
+        assert main(["stop", str(launch.run_dir)]) == 0
+        assert launch.wait() == 79
+    assert saved(tmp_path) == ["SIGTERM"] * 2

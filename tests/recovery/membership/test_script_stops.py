@@ -75,6 +75,17 @@ def test_a_drain_gives_the_script_the_whole_grace_period(trains):
     assert ticks_until_killed(job, 0, 1, 2) == GRACE + 1
 
 
+def test_a_spare_takes_over_once_a_starting_script_has_left_its_drained_node():
+    job = script(trains=False, spares=1, drain_ticks=2)
+    job.say(1, signals=("SIGTERM",))
+    job.tick(4)
+    job.say(pausing=True, counted_step=0)
+    job.tick()
+    job.say(state=DONE, stopped_at=0)
+    job.say(0, 1, 2, state=STOPPED, epoch=1)
+    assert [place.node for place in job.effects[-1].places] == [0, 2]
+
+
 def test_ranks_that_restore_a_session_are_stopped_at_once():
     job = Job(grace_ticks=GRACE)
     job.say()

@@ -112,4 +112,5 @@ class DrainRules:
         recallable = nodes.quarantine.reserves(nodes.staying(), 0)
         spares = len(nodes.spares()) + sum(entry.node not in members for entry in recallable)
         wanted = len(members.intersection(nodes.drains.longer_than(0)))
-        return spares >= wanted and nodes.counted_step < 0 and self._journal.hard.takes_snapshots
+        # The count is 0 once this drain has signalled a script that is still starting.
+        return spares >= wanted and nodes.counted_step <= 0 and self._journal.hard.takes_snapshots
