@@ -9,10 +9,12 @@ from __future__ import annotations
 import ctypes
 import faulthandler
 import gc
+import io
 import os
 import signal
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -40,18 +42,31 @@ def finalize() -> NoReturn:
     """Exit with code 0.  The caller's frames stay, so the fork server's objects are not freed."""
     _ignore_signals()
     _await_gloo()
-    _release_script()
+    others = {*_kept_packages, *sys.stdlib_module_names}
+    own = [n for n in list(sys.modules) if n.partition(".")[0] not in others and is_scripts(n)]
+    # Daemon threads must not see what follows.  Python resets this name once it has stopped them.
+    vars(sys)["ps1"] = _on_release(partial(_release_modules, own))
+    _hide_leak_reports()
+    # They are flushed, and a wrapper's file is closed.  Python restores the original ones.
+    sys.stdout = sys.stderr = io.StringIO()
+    ctypes.pythonapi.Py_Exit(0)
+    raise AssertionError("Py_Exit has returned")
+
+
+def _on_release(call: Callable[[], object]) -> object:
+    """An object that calls ``call`` when it is freed."""
+    return type("OnRelease", (), {"__del__": staticmethod(call)})()
+
+
+def _release_modules(own: list[str]) -> None:
+    """Free the objects of the script's ``own`` modules, and keep Python from the kept packages."""
+    _release_script(own)
     collectable = {id(one) for one in gc.get_objects() if type(one) is ModuleType}
     kept = [name for name in list(sys.modules) if name.partition(".")[0] in _kept_packages]
     ctypes.pythonapi.Py_IncRef(ctypes.py_object([sys.modules.pop(name) for name in kept]))
     # Python empties a module that is still alive.  The collector can't free the fork server's.
     modules = list(sys.modules.values())
     ctypes.pythonapi.Py_IncRef(ctypes.py_object([m for m in modules if id(m) not in collectable]))
-    _hide_leak_reports()
-    # They are flushed, and a wrapper's file is closed.  Python restores the original ones.
-    sys.stdout = sys.stderr = None
-    ctypes.pythonapi.Py_Exit(0)
-    raise AssertionError("Py_Exit has returned")
 
 
 def _ignore_signals() -> None:
@@ -89,13 +104,11 @@ def _gloo_threads() -> list[bytes]:
     return found
 
 
-def _release_script() -> None:
+def _release_script(own: list[str]) -> None:
     """Empty the script's modules, and then those of its objects that are still alive.
 
     Python would free neither if a daemon thread or a kept package refers to them.
     """
-    others = {*_kept_packages, *sys.stdlib_module_names}
-    own = [n for n in list(sys.modules) if n.partition(".")[0] not in others and is_scripts(n)]
     # A module comes after those that it imports, except for __main__.
     own.sort(key=lambda name: name == "__main__")
     for name in reversed(own):
@@ -121,8 +134,7 @@ def _hide_leak_reports() -> None:
     except OSError:  # the script has closed stderr, or has used all descriptors
         return
     # Python clears this module last.
-    hide = staticmethod(partial(os.dup2, null, 2))
-    vars(sys)["_ftrain_exit"] = type("LastObject", (), {"__del__": hide})()
+    vars(sys)["_ftrain_exit"] = _on_release(partial(os.dup2, null, 2))
     # The newest handler runs first, and takes one argument.  dup() returns the lowest free number.
     libc = ctypes.PyDLL(None)
     libc["__cxa_atexit"](libc.dup, ctypes.c_void_p(stderr), None)

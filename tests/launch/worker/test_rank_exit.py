@@ -112,6 +112,23 @@ def test_native_finalizers_run_once_after_a_script_that_ends_well(run, tmp_path,
     assert whole_archives(tmp_path) == ARCHIVES
 
 
+WATCHDOG = """
+import os, sys, threading, time, torch
+def watch(leave=os._exit, modules=sys.modules):
+    try:
+        while True:
+            time.sleep(0), modules["torch"], sys.stderr.flush()
+    except Exception:
+        leave(3)
+threading.Thread(target=watch, daemon=True).start()
+"""
+
+
+def test_a_daemon_thread_is_stopped_before_its_modules_are_emptied(run, tmp_path):
+    rank = run(WATCHDOG, tmp_path)
+    assert (rank.wait(), rank.err) == (0, "")
+
+
 @pytest.mark.parametrize("end", ["sys.exit(1)", "1 / 0"])
 def test_a_failed_rank_runs_no_native_finalizers(run, tmp_path, end):
     rank = run(NATIVE + end, tmp_path, OUT=str(tmp_path))
