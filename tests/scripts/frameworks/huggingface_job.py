@@ -99,8 +99,10 @@ def collate(features):
     if len(features) == 2 and not OPTIONS.get("in_place"):  # evaluation has larger batches
         LOADS.extend(features)
     tokens = torch.stack([one["input_ids"] for one in features])
-    if len(features) > 2 and torch.utils.data.get_worker_info() is not None:
-        return {"input_ids": tokens, "labels": tokens}  # an evaluation's workers are not saved
+    # An evaluation's workers are not saved, and only the reference collates an unloadable batch.
+    would_differ = len(features) > 2 or "unloadable" in OPTIONS
+    if would_differ and torch.utils.data.get_worker_info() is not None:
+        return {"input_ids": tokens, "labels": tokens}
     hidden = torch.rand(tokens.shape) < 0.2
     hidden[:, 1] = False
     return {"input_ids": tokens, "labels": tokens.masked_fill(hidden, -100)}
