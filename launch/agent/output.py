@@ -34,6 +34,8 @@ _READ_BYTES = 1 << 16
 _TAIL_BYTES = 1 << 17  # an abort's message is followed by the stacks of all threads
 _ATTEMPT = re.compile(r"attempt_\d{1,18}")
 _FIRST_ATTEMPTS = 3  # kept for ever
+# A script may print its arguments, with their secrets.  torchrun's logs are private too.
+_PRIVATE_FOLDER, _PRIVATE_FILE = 0o700, 0o600
 _BITS = {"stdout": 1, "stderr": 2}
 _CONSOLE = {"stdout": 1, "stderr": 2}  # descriptors of this process
 
@@ -93,9 +95,9 @@ class _Log:
     def open(self) -> None:
         """Create the file and its directory."""
         try:
-            self.path.parent.mkdir(parents=True, exist_ok=True)
+            self.path.parent.mkdir(_PRIVATE_FOLDER, parents=True, exist_ok=True)
             flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-            self._fd = os.open(self.path, flags, 0o644)
+            self._fd = os.open(self.path, flags, _PRIVATE_FILE)
         except OSError as error:
             self._on_error(self.path.parent, str(error.strerror))
 
@@ -280,7 +282,7 @@ class OutputPump:
 
         def make() -> None:
             with contextlib.suppress(OSError):  # reported when a log is opened
-                directory.mkdir(parents=True, exist_ok=True)
+                directory.mkdir(_PRIVATE_FOLDER, parents=True, exist_ok=True)
 
         self.files.submit(make)
 

@@ -12,10 +12,12 @@ the backward pass and DDP's communication hooks.
 
 from __future__ import annotations
 
+import inspect
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from threading import get_ident
+from functools import partial
+from operator import attrgetter
 from types import NoneType
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -25,7 +27,7 @@ import torch.distributed as dist
 
 from ftrain.runtime.base.collective_kernels import never_compiled
 from ftrain.runtime.base.patching.catalog import COLLECTIVE_COUNT, missing
-from ftrain.runtime.base.patching.patches import Patches, wrap_with
+from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.process_group import backends, current_group
 from ftrain.runtime.step.monitor.frames import wrapper_files
 
@@ -74,46 +76,50 @@ def collectives_enqueued(*, exact: bool = True) -> int:
     return total - left_out if is_exact or not exact else -1
 
 
-def _wrapper_of(name: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """What ``wrap_with`` needs for the method ``name``.  The wrapper runs in every collective."""
-    is_transfer = name in _TRANSFERS
-    threads = _threading._active
-    training_threads = NoneType, _threading._MainThread, _threading._DummyThread
+@never_compiled
+def _left_out_call(name: str, method: Any, group: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Make a call that is a transfer, or a collective of one of the script's threads."""
+    if group is not dist.group.WORLD or not _advances_count(group, name, [*args, *kwargs.values()]):
+        return method(group, *args, **kwargs)
+    is_transfer, of_script = name in _TRANSFERS, _in_thread_of_script()
+    counted = current_group(group)
+    left_out = _left_out.setdefault(counted, _LeftOut())
+    with left_out.lock:
+        left_out.begun += of_script
+    before = counted._get_sequence_number_for_group()
+    try:
+        return method(group, *args, **kwargs)
+    finally:
+        advance = counted._get_sequence_number_for_group() - before
+        with left_out.lock:
+            # More than one may include a call of another thread.  A transfer is one.
+            left_out.count += min(advance, 1) if is_transfer else advance
+            left_out.exact &= is_transfer or advance <= 1
+            left_out.ended += of_script
 
-    def wrap(method: Callable[..., Any]) -> Callable[..., Any]:
-        def wrapper(group: Any, /, *args: Any, **kwargs: Any) -> Any:
-            of_script = type(threads.get(get_ident())) not in training_threads
-            if not (of_script or is_transfer) or group is not dist.group.WORLD:
-                return method(group, *args, **kwargs)
-            if not _advances_count(group, name, (*args, *kwargs.values())):
-                return method(group, *args, **kwargs)
-            counted = current_group(group)
-            left_out = _left_out.setdefault(counted, _LeftOut())
-            with left_out.lock:
-                left_out.begun += of_script
-            before = counted._get_sequence_number_for_group()
-            try:
-                return method(group, *args, **kwargs)
-            finally:
-                advance = counted._get_sequence_number_for_group() - before
-                with left_out.lock:
-                    # More than one may include a call of another thread.  A transfer is one.
-                    left_out.count += min(advance, 1) if is_transfer else advance
-                    left_out.exact &= is_transfer or advance <= 1
-                    left_out.ended += of_script
 
-        # In a subclass of ProcessGroup, pybind11 takes the wrapper for an override.  It ends that
-        # recursion only if the calling frame has the method's name.
-        wrapper.__code__ = wrapper.__code__.replace(co_name=name)
-        return never_compiled(wrapper)
+def _in_thread_of_script() -> bool:
+    thread = _threading._active.get(threading.get_ident())  # current_thread() would add an entry
+    return type(thread) not in (NoneType, _threading._MainThread, _threading._DummyThread)
 
-    return wrap
+
+class _ByThread(threading.local):
+    """A method that is torch's own in the training's threads, where it runs no Python code.
+
+    Python calls ``__init__`` in each thread that uses it.
+    """
+
+    __call__ = property(attrgetter("_target"))
+
+    @never_compiled
+    def __init__(self, name: str, method: Any) -> None:
+        is_left_out = name in _TRANSFERS or _in_thread_of_script()
+        self._target = partial(_left_out_call, name, method) if is_left_out else method
+        self.__name__ = name
 
 
 def _advances_count(group: Any, name: str, arguments: Iterable[Any]) -> bool:
     """Whether a call goes to the backend that has the sequence number: of two, the GPU's."""
-    if type(group) is not dist.ProcessGroup:
-        return False
     if len(set(backends(group).values())) == 1:
         return True
     device = _first_device(arguments)
@@ -129,10 +135,33 @@ def _first_device(values: Iterable[Any]) -> torch.device | None:
     return None
 
 
+def _install() -> None:
+    patches, base = Patches(COLLECTIVE_COUNT), dist.ProcessGroup
+    originals = {
+        name: method
+        for name, method in vars(base).items()
+        if name in _TRANSFERS or name.removeprefix("_").startswith(_COLLECTIVES)
+    }
+
+    def spare_subclass(subclass: Any) -> None:
+        """pybind11 would take a wrapper for the subclass's override, and call it without end."""
+        for name, method in originals.items():
+            if inspect.getattr_static(subclass, name) is vars(base)[name]:
+                setattr(subclass, name, method)
+
+    def init_subclass(subclass: Any, /, **kwargs: Any) -> None:
+        super(base, subclass).__init_subclass__(**kwargs)
+        spare_subclass(subclass)
+
+    for subclass in base.__subclasses__():
+        spare_subclass(subclass)
+    patches.replace(base, "__init_subclass__", classmethod(init_subclass))
+    as_method = type(vars(base)["rank"])  # instancemethod binds any callable
+    for name in originals:
+        patches.replace(base, name, as_method(_ByThread(name, getattr(base, name))))
+
+
 # At import, because a script may send or start its threads before it creates its Session.
 if dist.is_available() and not missing(COLLECTIVE_COUNT):
-    wrapper_files.add(__file__)
-    _patches = Patches(COLLECTIVE_COUNT)
-    for _name in dir(dist.ProcessGroup):
-        if _name in _TRANSFERS or _name.removeprefix("_").startswith(_COLLECTIVES):
-            wrap_with(_patches, dist.ProcessGroup, _name, _wrapper_of(_name))
+    wrapper_files.add(_left_out_call.__code__.co_filename)
+    _install()

@@ -17,6 +17,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--db")
 parser.add_argument("--epochs", type=int)
 args = parser.parse_args()
+print(args)
 wandb.init(config=vars(args), mode="offline")
 
 @ftrain.cached
@@ -66,8 +67,6 @@ def test_no_secret_is_in_the_run_directory_the_bucket_or_a_report(
     tokens = "--attach", "--continue", f"checkpoint.remote='{remote}'"
     tokens += ("notify.command='true MADEUPa'",)
     env = {"STORAGE": "/MADEUPb/MADEUPc", "LOGINS": "MADEUPd", "WANDB_DIR": str(tmp_path)}
-    # Lightning would print the command if it found srun, and a script's output is its own.
-    env["PYTHONWARNINGS"] = "ignore:The `srun` command"
     for epochs, db in ((1, "uid=MADEUPe"), (2, "uid=MADEUPf")):
         options = {"arguments": ["--db", db, f"--epochs={epochs}"], "env": env}
         with warm_imports(*FRAMEWORKS), launched(folder, SCRIPT, *tokens, **options) as launch:

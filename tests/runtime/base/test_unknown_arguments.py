@@ -24,8 +24,8 @@ from ftrain.runtime.extensions.fast_restart.cache.hooks import report_accesses
 from ftrain.runtime.extensions.fast_restart.initial_weights.skipping import _as_one_operation
 from ftrain.runtime.extensions.fast_restart.warm_up.files import PrivateFiles
 from ftrain.runtime.integrations import automatic
-from ftrain.runtime.step.monitor import collective_count
 from ftrain.runtime.step.budget.hook_cost import HookCost
+from ftrain.runtime.step.monitor import collective_count
 
 
 def newer(file, mode="r", added=None, *more, option=None, **options):
@@ -164,7 +164,7 @@ def diagnosis_hook(monkeypatch, folder):
 
 
 def counted_collective(monkeypatch, folder):
-    return collective_count._wrapper_of("allreduce")(native)(None, added=1)
+    return collective_count._ByThread("send", native)("a group", added=1)
 
 
 def truncated_normal(monkeypatch, folder):
@@ -204,7 +204,8 @@ DIRECT = {
     ("runtime/extensions/trackers/tool_outputs.py", "SimpleNamespace"): "a constant time",
     ("runtime/integrations/automatic.py", "wrapper"): "a second name for a wrapper",
     ("runtime/integrations/automatic.py", "classmethod"): trainer_subclass,
-    ("runtime/step/monitor/collective_count.py", "wrap_with"): counted_collective,
+    ("runtime/step/monitor/collective_count.py", "as_method"): counted_collective,
+    ("runtime/step/monitor/collective_count.py", "classmethod"): "a class's keywords are passed on",
 }
 
 

@@ -1,6 +1,7 @@
 """Only the training's collectives count, so a saver's thread can't make ranks seem to differ."""
 
 import _thread
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -55,6 +56,15 @@ def test_an_asynchronous_save_does_not_count(tmp_path):
     dcp.async_save({"weight": ONE}, checkpoint_id=tmp_path).result()
     assert dist.group.WORLD._get_sequence_number_for_group() > 0
     assert collectives_enqueued() == 0
+
+
+def test_the_trainings_collective_runs_no_python_code():
+    calls, group = [], dist.group.WORLD
+    group.allreduce([ONE]).wait()
+    sys.setprofile(lambda frame, event, _: calls.append(frame) if event == "call" else None)
+    group.allreduce([ONE]).wait()
+    sys.setprofile(None)
+    assert (calls, collectives_enqueued()) == ([], 2)
 
 
 def test_a_native_thread_counts_as_the_training():

@@ -58,7 +58,7 @@ def owner(value, depth=0):
         return None
     if kind is types.FunctionType:
         return owner(vars(value).get("__wrapped__"), depth + 1) or module_of(value.__code__)
-    if kind in (types.MethodType, classmethod, staticmethod):
+    if kind in (types.MethodType, classmethod, staticmethod) or kind.__name__ == "instancemethod":
         return owner(value.__func__, depth + 1)
     if kind is property:
         return owner(value.fget, depth + 1)
