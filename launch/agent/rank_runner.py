@@ -547,6 +547,8 @@ class RankRunner:
 
     def _rank_ended(self, group: RankGroup, rank: LocalRank, status: int) -> None:
         status = self._finalizers.ended(rank, status)
+        if status and group.terminated:
+            self._error_files.call(rank.read_error, partial(self._failed_in_stop, rank))
         rank.status = status = 0 if group.terminated else status  # any exit is the requested one
         if self._manager is not None:
             self._manager.rank_died(group.epoch, rank.rank)
@@ -555,6 +557,19 @@ class RankRunner:
         elif status != 0 and not rank.diagnosed:
             self._error_files.call(rank.read_error, partial(self._killed_with, group, rank))
         self._settle(group)
+
+    def _failed_in_stop(self, rank: LocalRank, error: RankError) -> None:
+        """Show the exception of a script that has got a stop signal: it may be its own save's."""
+        failure = rank.late_failure(error, time.monotonic_ns())
+        if error.kind != FailureKind.EXCEPTION or not error.traceback:
+            return
+        self._pump.files.submit(partial(log_failure, rank.placement, failure))
+        if not (is_consequence(failure) or error.line.startswith("KeyboardInterrupt")):
+            self._notify(
+                "warning",
+                f"rank {rank.rank} raised {error.line} while it stopped, so its own save may be "
+                f"missing. The traceback is in {rank.placement.directory / 'stderr.log'}",
+            )
 
     def _killed_with(self, group: RankGroup, rank: LocalRank, error: RankError) -> None:
         """A peer's failure came first, but this rank may have an error of its own."""

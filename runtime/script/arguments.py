@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 from ftrain.comms.files.withheld import is_plain_value, withhold
 
-# The name in ``--name``, ``--name=value`` and Hydra's ``name=value``.
-ARGUMENT_NAME = re.compile(r"--?[A-Za-z][\w.-]*(?==|$)|[+~]*[A-Za-z_][\w./@-]*(?==)")
+# The name in ``--name``, ``--name=value`` and Hydra's ``name=value``; it may end with a marker.
+ARGUMENT_NAME = re.compile(r"--?[A-Za-z](?:hidden:)?[\w.-]*(?==|$)|[+~]*[A-Za-z_][\w./@-]*(?==)")
 HIDDEN = "..."  # stands for a value that not even a terminal gets
 _SHELL_WORD = re.compile(r"""(?:[^\s'"]|'[^']*'?|"[^"]*"?)+""")
 # After an option, one dash or a name with "=" may also begin a key.
@@ -31,6 +31,11 @@ def withhold_values(
         is_kept = value == HIDDEN or is_plain_value(value) or keeps(value)
         return shlex.quote(value) if is_kept else withhold(shlex.quote(value))
 
+    def stored_name(name: str) -> str:
+        """After one dash, all but the first letter may be a value, as in ``-pPASSWORD``."""
+        is_short = name.startswith("-") and not name.startswith("--")
+        return name[:2] + stored(name[2:]) if is_short and name[2:] else name
+
     may_be_value = False
     for quoted in words[len(shown) :]:
         word = _unquoted(quoted)
@@ -38,9 +43,9 @@ def withhold_values(
         value = word[len(name) + 1 :]
         is_named = name and (_SURE_OPTION.fullmatch(name) or not may_be_value)
         if word == "--" or (is_named and word == name):
-            shown.append(word)
+            shown.append(stored_name(word))
         elif is_named and (value.strip("=") or name.startswith("--")):  # base64 may end with "="
-            shown.append(f"{name}={value and stored(value)}")
+            shown.append(f"{stored_name(name)}={value and stored(value)}")
         else:
             shown.append(stored(word))
         may_be_value = word == name and bool(is_named)

@@ -67,13 +67,16 @@ class PauseClock:
         """The stop may take this much longer, even if its grace period ends before."""
         self.extra_ticks = max(0, self.stop_ticks + ticks - self.grace_ticks)
 
-    def for_stop(self, members: Sequence[NodeReport], committed: VersionId | None) -> int:
-        """The ticks that a stop still waits."""
+    def for_stop(
+        self, members: Sequence[NodeReport], committed: VersionId | None, *, saving: bool = False
+    ) -> int:
+        """The ticks that a stop still waits.  ``saving``: it waits only for the script's end."""
         # Extra time goes to the save first, but takes nothing from the step.
         reserve = max(
             self.reserve_ticks, min(self.save_ticks, self.reserve_ticks + self.extra_ticks)
         )
-        if not _unsaved_steps(members, committed):  # one step is not worth a late save
+        # One step is not worth a late save.
+        if not (saving or _unsaved_steps(members, committed)):
             reserve = max(reserve, self.grace_ticks // 2)
         return self.left_ticks - reserve
 

@@ -151,7 +151,7 @@ class MembershipHard:
     leaving: tuple[tuple[int, str], ...] = ()  # the ranks pause to replace these nodes, and why
     timed_out_at: int = -1  # the boundary that they had reached when a pause gave up
     timed_out_on_notice: bool = False  # a cloud's notice had set its deadline
-    script_killed: bool = False  # it has no Session loop, and has outlasted a stop's grace period
+    script_killed: bool = False  # it has outlasted a stop, after its loop or without a Session
     learning_stopped: bool = False  # as the newest formation's ranks have last reported
     incident: OpenIncident | None = None
     ended: int = -1  # exit code, once the job is over

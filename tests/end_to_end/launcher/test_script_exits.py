@@ -128,6 +128,47 @@ def test_a_script_that_outlasts_the_grace_period_is_killed_and_that_is_said(tmp_
     assert "the script was killed when its time to exit ran out" in launch.shown
 
 
+def test_an_error_in_the_scripts_own_save_is_shown(tmp_path):
+    (tmp_path / "saved0").mkdir()
+    with saving(tmp_path, "SIGTERM", steps=3) as launch:
+        await_ranks(tmp_path)
+        launch.popen.terminate()
+        assert launch.wait() == 75
+    assert launch.shown.count("while it stopped, so its own save may be missing") == 1
+    assert "rank 0 raised IsADirectoryError" in launch.shown
+    (log,) = launch.run_dir.glob("logs/*/*/0/stderr.log")
+    assert "in save" in log.read_text()
+
+
+CLEANS_UP = """
+import pathlib, time, torch, ftrain
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters())
+session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**6)
+try:
+    for step, _ in session.steps():
+        model(torch.ones(1)).sum().backward()
+        optimizer.step()
+        time.sleep(0.05)
+finally:
+    time.sleep(SAVE_S)
+    pathlib.Path("saved0").write_text("finally")
+"""
+
+
+@pytest.mark.parametrize(("save_s", "is_killed"), [(18, False), (600, True)])
+def test_cleanup_after_a_sessions_loop_has_the_time_that_the_save_leaves(
+    tmp_path, save_s, is_killed
+):
+    source = f"SAVE_S = {save_s}\n{CLEANS_UP}"
+    with launched(tmp_path, source, "launch.stop_grace_s=30") as launch:
+        wait_for(lambda: launch.steps, 120)
+        launch.popen.terminate()
+        assert launch.wait() == 75
+    assert bool(saved(tmp_path)) != is_killed
+    assert ("the script was killed when its time to exit ran out" in launch.shown) == is_killed
+
+
 def test_a_stop_does_not_wait_for_a_rendezvous_that_a_rank_has_left(tmp_path):
     source = """
 import os, time, torch

@@ -24,7 +24,7 @@ VALUES = {
     "master_addr": "::1",
     "start_method": "fork",
     "numa_binding": "node",
-    "signals_to_handle": "SIGTERM,SIGUSR2",
+    "signals_to_handle": "SIGTERM,SIGXCPU",
     "log_dir": "/logs",
 }
 OPTIONS = [

@@ -76,6 +76,8 @@ def as_a_user(tmp_path, monkeypatch):
         "--db MADEUP=x",
         "--db aMADEUP=2",
         "--db -MADEUP",
+        "-kMADEUP -n4 -pMADEUP=x --db x -kMADEUP",
+        "--fast -kMADEUP",
         "--db MADEUP= MADEUP== -- MADEUP=",
         "--db /MADEUP/x",
         "'it'\"'\"'s MADEUP'",

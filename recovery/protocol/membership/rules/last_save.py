@@ -172,6 +172,7 @@ class LastSave:
         if nodes.all_done():
             step = saving.ended_at(nodes.member_reports(), hard.stop_step)
         elif early is not None and timed_out:
+            self._journal.update(script_killed=bool(hard.stop_cause))
             step = early.step
         else:
             self.save_early(Phase.PAUSING)

@@ -112,7 +112,8 @@ class Pauses:
         # Without a snapshot to fall back on, nothing is gained by giving up.
         limited = bool(hard.leaving) or self._last_save.has_fallback
         if limited and hard.stop_cause:
-            return self._clock.for_stop(reports, nodes.committed.newest)
+            saving = self._last_save.lacks_only_exits
+            return self._clock.for_stop(reports, nodes.committed.newest, saving=saving)
         if limited and nodes.drains.waited(nodes.members):
             return self._for_drain(self.clock())
         if hard.leaving:
