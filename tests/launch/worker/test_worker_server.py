@@ -286,7 +286,7 @@ def test_what_ends_a_rank_before_its_script_is_described(server: Serving, place:
     assert rank.wait() == 1
     error = rank_main.read_error_file(rank.error_file)
     assert error.line.startswith("ValueError: telemetry page is shorter than ")
-    assert "_mark_started" in error.traceback
+    assert "_guard_descendants" in error.traceback
     os.unlink(rank.error_file)
 
 
