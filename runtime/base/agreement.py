@@ -73,37 +73,39 @@ class Agreement:
     def share(self, numbers: list[int]) -> list[int]:
         """Rank 0's numbers, on every rank."""
         is_first = self.lone or dist.get_rank() == 0
-        return self.most(numbers if is_first else [_LEAST] * len(numbers))
+        return self._start(numbers, numbers if is_first else [_LEAST] * len(numbers))()
 
     def most(self, numbers: list[int]) -> list[int]:
         """The elementwise maximum of all ranks' numbers."""
-        if self.lone:
-            return numbers
+        return self._start(numbers, numbers)()
 
-        def with_peers() -> list[int]:
-            return self.start_most(numbers, may_exit=True)()
-
-        return with_peers() if stand_in is None else stand_in.agree(numbers, with_peers)
-
-    def start_most(self, numbers: list[int], *, may_exit: bool = False) -> Decision:
-        """Begin :meth:`most`; the returned function waits for the result.
-
-        ``may_exit``: rank 0 waits until all ranks have the result, because it may host the store.
-        """
-        store, ranks = group_store()
-        if ranks == 1:
-            return lambda: numbers
-        raise_if_aborted()  # or the ranks would agree on a state with wrong values
-        if store is None:
-            return _without_store(numbers)
-        group = current_group(dist.group.WORLD)
-        if group not in _meetings:
-            _meetings[group] = Meeting(store, dist.get_rank(), ranks, group_timeout_s())
-        return _meetings[group].start(numbers, may_exit=may_exit)
+    def start_most(self, numbers: list[int]) -> Decision:
+        """Begin :meth:`most`, while training goes on; the returned function waits for it."""
+        return self._start(numbers, numbers, may_exit=False)
 
     def everyone(self, well: bool) -> bool:
         """Whether all ranks passed True."""
         return self.most([int(not well)]) == [0]
+
+    def _start(self, own: list[int], offer: list[int], *, may_exit: bool = True) -> Decision:
+        """The maximum of all ranks' ``offer``; ``own`` for a rank without peers."""
+        store, ranks = group_store()
+        if ranks == 1:
+            return lambda: own
+
+        def start() -> Decision:
+            raise_if_aborted()  # or the ranks would agree on a state with wrong values
+            if store is None:
+                return _without_store(offer)
+            group = current_group(dist.group.WORLD)
+            if group not in _meetings:
+                _meetings[group] = Meeting(store, dist.get_rank(), ranks, group_timeout_s())
+            return _meetings[group].start(offer, may_exit=may_exit)
+
+        if stand_in is None:
+            return start()
+        result = stand_in.agree(own, lambda: start()())
+        return lambda: result
 
 
 def _without_store(numbers: list[int]) -> Decision:
@@ -160,7 +162,10 @@ class Meeting:
     # ---- a decision
 
     def start(self, numbers: list[int], *, may_exit: bool) -> Decision:
-        """See :meth:`Agreement.start_most`."""
+        """Offer ``numbers``; the returned function waits for the maximum of all ranks' offers.
+
+        ``may_exit``: rank 0 also waits until all ranks have that, because it may host the store.
+        """
         self._decisions += 1
         store, key = self._store, f"{self._name}/{self._decisions}"
         # With the rank, because FileStore's append takes an equal value for its own.
