@@ -18,7 +18,7 @@ def shown(script: str, *arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_data_path() -> None:
     text = shown("data_path.py", "--mb", "24", "--rounds", "1")
     rows = [line.rsplit(maxsplit=4) for line in text.splitlines()]

@@ -165,7 +165,13 @@ def resumed_without_a_warning(run, body, setting, crashes):
     return results[-1][0]
 
 
-@pytest.mark.parametrize("case", PROGRAMS)
+def in_its_tier(case):
+    """Each case runs several trainers, so CI has two of them."""
+    in_ci = case in ("an attribute that a hook creates", "a closure")
+    return pytest.param(case, marks=() if in_ci else pytest.mark.end_to_end)
+
+
+@pytest.mark.parametrize("case", [in_its_tier(case) for case in PROGRAMS])
 def test_the_printed_setting_makes_a_resume_exact(run, case):
     body = PROGRAMS[case]
     (expected, _), _, (digest, shown) = run(body, PLAIN, ("lost", NONE, 9), ("lost", NONE, None))
@@ -174,6 +180,7 @@ def test_the_printed_setting_makes_a_resume_exact(run, case):
     assert resumed_without_a_warning(run, body, setting_in(alarm_in(shown)), crashes) == expected
 
 
+@pytest.mark.end_to_end
 def test_adalora_is_named_and_the_printed_setting_keeps_it(run):
     runs = PLAIN, ("lost", NONE, 14), ("lost", NONE, None)
     (expected, _), (_, warned), (digest, shown) = run(ADALORA, *runs)
