@@ -61,7 +61,7 @@ MUTANTS = {
     "the snapshot is not awaited": (pauses, "has_paused", lambda r: r.pausing, 3, 0),
     "a drain waits a sixth": (PauseClock, "for_drain", a_sixth, 1, LONG_STEP_TICKS),
     "a stop waits half": (Membership, "expect_save", lambda *_: None, 0, LONG_STEP_TICKS),
-    "a stop never gives up": (PauseClock, "for_stop", lambda *_: 1, 0, 800),
+    "a stop never gives up": (PauseClock, "for_stop", lambda *_, **__: 1, 0, 800),
     "the cost is not told": (saving, "timeout_cost", lambda *_: "", 0, 800),
 }
 
