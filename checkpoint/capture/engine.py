@@ -171,7 +171,7 @@ class CaptureEngine:
         open_block: OpenBlock | None = None,
         needs_memory: bool = False,
         local_ranks: int = 1,
-        distrust: Callable[[], str] = str,
+        distrust: Callable[[], str] = lambda: "",
     ) -> None:
         self._slots = slots
         self._identity_of = identity_of

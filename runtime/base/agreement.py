@@ -129,7 +129,7 @@ class Meeting:
         self._decisions = 0
         self._own = _Process(pid_namespace(), os.getpid(), start_ticks(os.getpid()))
         self._neighbours: dict[int, _Process] = {}
-        self._name = ""
+        self._name = ""  # until the ranks have met, a wait can't look for dead ones
         self._name = self._offer_name() if rank == 0 else self._take_name()
 
     # ---- the meeting's name, which is new because torchrun's store keeps earlier starts' keys
@@ -183,21 +183,19 @@ class Meeting:
                     for done in (f"{key}/offers", f"{key}/offered", f"{key}/read", key):
                         store.delete_key(done)
             elif may_exit and self._rank == 0:
-                self._wait(lambda: not store.check([key]), for_arrivals=False)
+                self._wait(lambda: not store.check([key]), ranks_may_end=True)
             return most
 
         return result
 
-    def _wait(self, is_done: Callable[[], bool], *, for_arrivals: bool = True) -> None:
-        """Poll ``is_done``.  After their arrival, ranks may end without being lost."""
+    def _wait(self, is_done: Callable[[], bool], *, ranks_may_end: bool = False) -> None:
+        """Poll ``is_done``.  ``ranks_may_end``: those that have their result are free to exit."""
         began_s = looked_s = time.monotonic()
         while not is_done():
             now_s = time.monotonic()
-            if now_s - looked_s > _LOOK_FOR_DEAD_S:
+            if not ranks_may_end and now_s - looked_s > _LOOK_FOR_DEAD_S:
                 looked_s = now_s
                 if (dead := self._dead_rank()) is not None and not is_done():
-                    if not for_arrivals:
-                        return
                     raise dist.DistStoreError(f"rank {dead} has ended while others wait for it")
             if stand_in is not None and stand_in.is_cut_off:
                 raise dist.DistStoreError("the process group was aborted")

@@ -88,7 +88,9 @@ def aborted_collective() -> str:
         return ""
     for group in map(current_group, list(dist.distributed_c10d._world.pg_map)):
         with suppress(RuntimeError, AttributeError):  # it has no backend that records errors
-            if (error := backend_for(group, _ANY_GPU).get_error()).name != "SUCCESS":
+            backend = backend_for(group, _ANY_GPU)
+            # gloo raises its errors in the script, which may have handled them.
+            if backend.name() != "gloo" and (error := backend.get_error()).name != "SUCCESS":
                 return f"NCCL operation failed in process group {group.group_name} ({error.name})"
     return ""
 

@@ -143,7 +143,7 @@ def _install() -> None:
         if name in _TRANSFERS or name.removeprefix("_").startswith(_COLLECTIVES)
     }
 
-    def spare_subclass(subclass: Any) -> None:
+    def give_originals_to(subclass: Any) -> None:
         """pybind11 would take a wrapper for the subclass's override, and call it without end."""
         for name, method in originals.items():
             if inspect.getattr_static(subclass, name) is vars(base)[name]:
@@ -151,10 +151,10 @@ def _install() -> None:
 
     def init_subclass(subclass: Any, /, **kwargs: Any) -> None:
         super(base, subclass).__init_subclass__(**kwargs)
-        spare_subclass(subclass)
+        give_originals_to(subclass)
 
     for subclass in base.__subclasses__():
-        spare_subclass(subclass)
+        give_originals_to(subclass)
     patches.replace(base, "__init_subclass__", classmethod(init_subclass))
     as_method = type(vars(base)["rank"])  # instancemethod binds any callable
     for name in originals:

@@ -97,6 +97,19 @@ def test_rank_0_keeps_its_store_until_all_have_the_result(stores):
         assert results[-1]() == first.result() == [1]
 
 
+def test_rank_0_waits_for_a_slow_reader_although_its_neighbour_has_ended(monkeypatch):
+    store = dist.HashStore()
+    meetings = on_ranks(lambda rank: Meeting(store, rank, 3, TIMEOUT_S), range(3))
+    results = [meeting.start([1], may_exit=True) for meeting in meetings]
+    assert results[1]() == [1]
+    monkeypatch.setattr(meetings[0], "_dead_rank", lambda: 1)
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(results[0])
+        with pytest.raises(TimeoutError):
+            first.result(0.5)
+        assert results[2]() == first.result() == [1]
+
+
 def test_a_waiting_rank_leaves_the_store_to_other_threads_and_counts_as_waiting(stores):
     meetings = on_ranks(lambda rank: Meeting(stores[rank], rank, RANKS, TIMEOUT_S))
     waiting = threading.Thread(target=meetings[1].start([1], may_exit=False))
