@@ -71,6 +71,7 @@ TRANSITIONS: Mapping[Phase, Mapping[Event, Phase]] = MappingProxyType(
         Phase.STARTING: {
             Event.ALL_RUN: Phase.RUNNING,
             Event.PAUSE: Phase.PAUSING,
+            Event.RESIZE: Phase.PAUSING,
             Event.BROKEN: Phase.STOPPING,
             Event.STOP_ASKED: Phase.STOPPING,
             Event.OVER: Phase.FINISHED,

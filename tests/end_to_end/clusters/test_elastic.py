@@ -137,7 +137,14 @@ def test_a_state_that_cannot_be_resharded_waits_for_its_size(tmp_path, monkeypat
 
 
 PLAIN = """
-import os, sys, time
+import os, signal, sys, time
+
+def save(*_):
+    time.sleep(2)
+    print("saved in a world of", os.environ["WORLD_SIZE"], flush=True)
+    sys.exit(143)
+
+signal.signal(signal.SIGTERM, save)
 print("world", os.environ["WORLD_SIZE"], "rank", os.environ["RANK"], flush=True)
 while os.path.exists("slow"):
     time.sleep(0.02)
@@ -153,8 +160,10 @@ def test_a_script_without_a_session_is_restarted_at_each_size(tmp_path):
         os.kill(read_status(launch.run_dir).nodes[1].agent_pid, signal.SIGKILL)
         wait_for(lambda: sizes(tmp_path)[-1] == (2, 1))
         starts = launch.shown.count("world 2 rank 1")
+        wait_for(lambda: "world 1 rank 0" in launch.shown.rpartition("world 2 rank 1")[2], 150)
         let_go(launch.run_dir, 1)
         wait_for(lambda: launch.shown.count("world 2 rank 1") > starts, 150)
+        assert "saved in a world of 1" in launch.shown
         (tmp_path / "slow").unlink()
         assert launch.wait() == 0
     assert sizes(tmp_path)[-2:] == [(2, 1), (1, 2)]

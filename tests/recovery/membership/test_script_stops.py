@@ -4,6 +4,8 @@ import pytest
 from coordinated_job import DONE, STARTING, STOPPED, Job, running
 
 from ftrain.comms.protocol.messages import NodeGone, Order, RankFailure, StopRequest, Updates
+from ftrain.recovery.protocol.membership.elastic import ElasticPolicy, ElasticSize
+from ftrain.recovery.protocol.membership.membership import Membership
 from ftrain.recovery.protocol.membership.records import failure_repeats
 from ftrain.recovery.protocol.membership.transitions import Phase
 
@@ -84,6 +86,33 @@ def test_a_spare_takes_over_once_a_starting_script_has_left_its_drained_node():
     job.say(state=DONE, stopped_at=0)
     job.say(0, 1, 2, state=STOPPED, epoch=1)
     assert [place.node for place in job.effects[-1].places] == [0, 2]
+
+
+def growing_script():
+    """A script on one of two nodes, which has reported no step when the other arrives."""
+    job, policy = Job(), ElasticPolicy(nodes_min=1, last_call_ticks=3, timeout_ticks=400)
+    options = {"sizing": ElasticSize(policy, 2), "grace_ticks": GRACE} | job.options
+    job.machine = Membership(nodes=2, hard=None, **options)
+    job.say(0)
+    job.tick(4)
+    job.say(0, epoch=job.form(), state=STARTING, without_session=True)
+    job.say(1)
+    job.tick(policy.last_call_ticks + 1)
+    assert (job.order, job.directives[0].signal) == (Order.PAUSE, "SIGTERM")
+    job.say(0, pausing=True, counted_step=0)
+    return job
+
+
+@pytest.mark.parametrize("exits", [False, True])
+def test_growth_gives_a_script_that_reports_no_step_its_signal_and_time(exits):
+    job = growing_script()
+    if exits:
+        job.say(0, state=DONE, stopped_at=0)
+    waited = ticks_until_killed(job, 0, 1)
+    assert waited <= 1 if exits else waited >= GRACE
+    job.say(0, 1, state=STOPPED, epoch=1)
+    job.tick()
+    assert [place.node for place in job.effects[-1].places] == [0, 1]
 
 
 def test_ranks_that_restore_a_session_are_stopped_at_once():

@@ -90,8 +90,8 @@ class Resizing:
 
     # ------------------------------------------------------------------ while the ranks run
 
-    def tick(self, phase: Phase) -> Restart | None:
-        """Look for nodes to add.  Only ranks that have not done a step restart without a pause."""
+    def tick(self, phase: Phase) -> Restart | Enter | None:
+        """Look for nodes to add.  Only a Session that has not done a step gets no pause."""
         policy = self._policy
         if policy is None:
             return None
@@ -113,9 +113,13 @@ class Resizing:
             self._journal.update_size(growing=True)
             return None
         # A script may never report a step, so the job does not wait for the first one.
-        if all(report.state is not NodeState.RUNNING for report in reports):
+        if any(report.state is NodeState.RUNNING for report in reports):
+            return None
+        if not nodes.runs_without_session:
             return Restart(_arrivals(newcomers, nodes.members))
-        return None
+        # It may be training all the same, and save on SIGTERM.
+        self._journal.update_size(growing=True)
+        return self.pause_to_grow()
 
     def pause_to_grow(self) -> Enter | None:
         """Pause the running ranks if nodes are to be added."""
