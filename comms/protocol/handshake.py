@@ -40,7 +40,7 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.protocol.key_exchange import KeyExchange, is_short
 
-PROTOCOL_VERSION = 6  # raise it in a release that changes a message: peers can't decode each other
+PROTOCOL_VERSION = 7  # raise it in a release that changes a message: peers can't decode each other
 NONCE_BYTES = 32
 
 _MAGIC = b"ftrain"
