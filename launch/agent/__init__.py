@@ -29,6 +29,7 @@ Running ranks:
 - ``output.py``, ``lines.py``: copy the ranks' output to log files and the terminal.
 - ``peer_errors.py``: hides the tracebacks that another rank's failure causes.
 - ``repeated_errors.py``: hides the tracebacks that the terminal has shown already.
+- ``error_secrets.py``: withholds secrets from a rank's error.
 - ``standby.py``: a spare's standby ranks, which run the script's set-up in advance.
 - ``idle_spare.py``: fetches start-up files, such as compiled code, while the node has no ranks.
 

@@ -11,7 +11,7 @@ from dataclasses import asdict, replace
 from functools import partial
 
 from ftrain.comms.driver import Driver
-from ftrain.comms.environment import CONTEXT_VARIABLE
+from ftrain.comms.environment import CONTEXT_VARIABLE, inherited_environment
 from ftrain.comms.files.background import FileQueue
 from ftrain.comms.host.process import has_handler
 from ftrain.comms.job import JobSpec
@@ -28,6 +28,7 @@ from ftrain.comms.protocol.messages import (
 from ftrain.comms.timers import sleep_aligned
 from ftrain.comms.transport.local import close_all
 from ftrain.launch.agent.coordinator_client import CoordinatorClient
+from ftrain.launch.agent.error_secrets import ErrorSecrets
 from ftrain.launch.agent.finalizers import Finalizers
 from ftrain.launch.agent.fork_server_client import ForkServerClient
 from ftrain.launch.agent.gpu_memory import GpuMemory, open_gpu_memory
@@ -137,6 +138,7 @@ class RankRunner:
         self._warned_unprotected = False
         self._pump = OutputPump(self._output_trouble, job.config.launch, terminal_name(job))
         self._error_files = FileQueue("ftrain-error-files")
+        self._secrets = ErrorSecrets(job.run_dir, job.argv[1:], inherited_environment())
         self._pages = PageStore()
         self._threads = threads_per_rank(job)
         self.fork_server = self._make_fork_server(on_no_server)
@@ -244,7 +246,8 @@ class RankRunner:
         if not formation.snapshots:  # an earlier generation's are about to be freed
             self._snapshots.committed, self._snapshots.replicated = None, False
         place = place_of(formation, self._node)
-        group = RankGroup.plan(formation, rank_placements(self._job, formation, place), self._pages)
+        placements = rank_placements(self._job, formation, place)
+        group = RankGroup.plan(formation, placements, self._pages, self._secrets)
         group.stopped_ns = self._stopped_ns
         # If the node has been idle since, its failure belongs to an earlier incident.
         if self.group is not None and self.group.epoch == formation.epoch - 1:
@@ -485,7 +488,7 @@ class RankRunner:
         placements = rank_placements(self._job, formation, place_of(formation, self._node))
         name = f"warm-up-{self._node}" if formation.warm_up else "standby"
         apart = [replace(one, directory=one.directory / name) for one in placements]
-        group = RankGroup.plan(formation, apart, self._pages)
+        group = RankGroup.plan(formation, apart, self._pages, self._secrets)
         for rank, before in zip(group.ranks, warm.ranks if warm else (), strict=False):
             rank.pid, rank.was_warm = before.pid, True
         self._standby.follow(group)

@@ -8,10 +8,12 @@ import statistics
 import time
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from ftrain.checkpoint.destination import open_store
 from ftrain.checkpoint.protocol.bucket_access import BucketAccess
 from ftrain.comms.errors import FtrainError
+from ftrain.comms.files.withheld import reveal
 from ftrain.comms.host.process import OomKills, describe_exit, oom_kills
 from ftrain.comms.job import JobSpec
 from ftrain.comms.monitoring.fingerprints import read_result
@@ -41,6 +43,7 @@ from ftrain.comms.protocol.messages import (
     Updates,
     VersionId,
 )
+from ftrain.launch.agent.error_secrets import ErrorSecrets
 from ftrain.launch.agent.output import OutputTail
 from ftrain.launch.agent.peer_errors import last_error_line
 from ftrain.launch.agent.rank_environment import RankPlacement
@@ -77,6 +80,7 @@ class LocalRank:
     prints_errors: bool = False  # it is a plain Python process, which writes no error file
     start_protection_ns: int = 0  # is part of the time lost to the start or restart
     stderr: OutputTail = field(default_factory=OutputTail)
+    secrets: ErrorSecrets | None = None
 
     @property
     def rank(self) -> int:
@@ -129,9 +133,14 @@ class LocalRank:
         An error in a C++ thread, such as NCCL's watchdog, aborts the process and is only in stderr.
         """
         error = self._written_error()
-        if error.kind != FailureKind.EXCEPTION or not follows_logged_error(error.line):
-            return error
-        return replace(error, line=logged_error(self.stderr.text(_STDERR_WAIT_S)) or error.line)
+        if error.kind == FailureKind.EXCEPTION and follows_logged_error(error.line):
+            line = logged_error(self.stderr.text(_STDERR_WAIT_S)) or error.line
+            error = replace(error, line=line)
+        return self.without_secrets(error)
+
+    def without_secrets(self, error: RankError) -> RankError:
+        """One of its errors, as others may read it; blocks."""
+        return self.secrets.withhold_from(error) if self.secrets else error
 
     def _written_error(self) -> RankError:
         raised = read_error_file(self.placement.error_file)
@@ -176,7 +185,7 @@ def late_failures(killed: Iterable[LocalRank], now_ns: int) -> list[RankFailure]
     """
     failures = []
     for rank in killed:
-        error = read_error_file(rank.placement.error_file)
+        error = rank.without_secrets(read_error_file(rank.placement.error_file))
         failure = rank.late_failure(error, now_ns)
         if error.transient:
             failures.append(failure)
@@ -245,12 +254,16 @@ class RankGroup:
 
     @classmethod
     def plan(
-        cls, formation: Formation, rank_placements: Sequence[RankPlacement], pages: PageStore
+        cls,
+        formation: Formation,
+        rank_placements: Sequence[RankPlacement],
+        pages: PageStore,
+        secrets: ErrorSecrets,
     ) -> RankGroup:
         """The ranks before they are forked."""
         taken = pages.take(len(rank_placements))
         ranks = (
-            LocalRank(placement, page, fd)
+            LocalRank(placement, page, fd, secrets=secrets)
             for placement, (page, fd) in zip(rank_placements, taken, strict=True)
         )
         return cls(formation, tuple(ranks))
@@ -635,8 +648,10 @@ def log_failure(placement: RankPlacement, failure: RankFailure) -> None:
     A failure without one, such as a signal, gets a line, so that the log never ends without a word.
     """
     try:
-        with open(placement.directory / "stderr.log", "a", encoding="utf-8") as log:
-            log.write(failure.traceback or f"ftrain: rank {failure.rank} failed: {failure.cause}\n")
+        path = placement.directory / "stderr.log"
+        with open(path, "a", encoding="utf-8", opener=partial(os.open, mode=0o600)) as log:
+            text = failure.traceback or f"ftrain: rank {failure.rank} failed: {failure.cause}\n"
+            log.write(reveal(text))
     except OSError:
         return  # a full disk: the coordinator has it
 

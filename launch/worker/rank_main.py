@@ -39,6 +39,7 @@ from ftrain.comms.errors import (
     SuspectError,
     UsageError,
 )
+from ftrain.comms.files.atomic_file import owner_only
 from ftrain.comms.files.disk_faults import obey_disk_faults
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.error_classes import ErrorClass, classify, classify_exception
@@ -322,7 +323,8 @@ def _write_record(error_file: str, head: str, kind: str, text: str, **more: obje
     record = {"message": {"message": head, "extraInfo": extra}}
     try:
         fresh = f"{error_file}.new"
-        Path(fresh).write_text(json.dumps(record), encoding="utf-8", errors="replace")
+        with open(fresh, "w", encoding="utf-8", errors="replace", opener=owner_only) as file:
+            json.dump(record, file)
         os.replace(fresh, error_file)
     except OSError:
         return False

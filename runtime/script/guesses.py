@@ -511,6 +511,14 @@ class Rules:
     )
     WEB_PATH = re.compile(r"(https?://[^/\s]+/)\S+")
 
+    # The forms of secrets in a rank's error.  Its long names and its URLs' paths tell what failed.
+    # Too wide: other users see a marker for a plain value.  Too narrow: a secret is stored.
+    # Manual: security.md, "a bearer token, the tokens of common services".
+    SECRET_IN_ERROR = re.compile(
+        r"""(?<=://)[^\s/'"]+(?=@)|(?<=\?)[\w.-]+=[^\s'"]+|(?<=\bBearer )[\w.~+/=-]{8,}"""
+        r"|\bhf_[A-Za-z0-9]{20,}|\b(?:sk-|gh[opsu]_|xox.-)[\w-]{20,}"
+    )
+
 
 class Guesses:
     """The names that only word or silence a warning, or a note of the restart check.

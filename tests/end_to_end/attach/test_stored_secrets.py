@@ -87,3 +87,35 @@ def test_no_secret_is_in_the_run_directory_the_bucket_or_a_report(
 
     assert main(["report", run]) == 0
     assert "command: train.py --db uid=MADEUPf" in capsys.readouterr().out
+
+
+RAISES = """
+import os, subprocess, sys, time, torch
+
+optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], 0.1)
+for _ in range(10):
+    optimizer.step()
+    time.sleep(0.1)
+try:
+    subprocess.run(["false", "--key", os.environ["SERVICE_TOKEN"], sys.argv[2]], check=True)
+except subprocess.CalledProcessError as error:
+    url = f"https://me:{os.environ['A']}@files.example/shard-7?signature={os.environ['B']}"
+    raise RuntimeError(f"403 for {url} after {error}") from error
+"""
+
+
+@pytest.mark.end_to_end
+@pytest.mark.parametrize("preset", ["core", "watch"])
+def test_an_exception_is_stored_without_the_secrets_that_it_quotes(tmp_path, preset, capsys):
+    env = {"SERVICE_TOKEN": "MADEUPtoken", "A": "MADEUPa", "B": "MADEUPb"}
+    options = {"arguments": ["--password", "MADEUPword"], "env": env}
+    with launched(tmp_path, RAISES, f"preset={preset}", "--max-restarts=1", **options) as launch:
+        assert launch.wait() == 1
+    whole = "403 for https://me:MADEUPa@files.example/shard-7?signature=MADEUPb after"
+    assert whole in launch.shown.splitlines()[-1]
+    assert whole in next(launch.run_dir.glob("logs/*/attempt_1/*/stderr.log")).read_text()
+    assert not leaks(launch.run_dir)
+    main(["report", str(launch.run_dir), "--json"])
+    stored = capsys.readouterr().out
+    assert "@files.example/shard-7?" in stored
+    assert MARK not in stored
