@@ -22,7 +22,9 @@ _READ_LATER = (
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
 _NO_CUDA_DRIVER = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # as in ftrain's preloader
 _STORE = "--store"
-_KEPT_BYTES = 6 << 30  # of one environment's images; keeping all of them can fill a disk
+# A removed image takes up to 40 s to build again, but keeping all of them can fill a disk.
+_FREE_BYTES = 20 << 30  # images are removed only if the disk has less
+_KEPT_BYTES = 6 << 30  # of one environment's images, then
 _PACKAGES = os.path.join(sys.prefix, "lib/python{}.{}/site-packages".format(*sys.version_info))
 _libraries = set()  # the stored modules that are neither Python's nor ftrain's
 _command_pid = 0
@@ -96,7 +98,8 @@ def _build(path, base, options, variables, modules):
     for other in os.scandir(os.path.dirname(folder)):
         if other.path != folder:  # made before a package was installed
             shutil.rmtree(other.path, ignore_errors=True)
-    remove_least_recently_used(folder, _KEPT_BYTES)
+    if shutil.disk_usage(folder).free < _FREE_BYTES:
+        remove_least_recently_used(folder, _KEPT_BYTES)
     inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH")}
     program = f"__import__('warm_interpreter').main({path!r}, {base!r}, {modules!r})"
     built = subprocess.run(
