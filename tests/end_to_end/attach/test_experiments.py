@@ -22,7 +22,7 @@ from ftrain.launch.reporting.status import read_status
 KEPT = "with its weights, random state and data position, although"
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_one_change_between_two_launches(tmp_path, warm_imports):
     shutil.copy(JOBS / "changes_job.py", tmp_path / "train.py")
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}

@@ -114,7 +114,7 @@ def installed_files(python: Path) -> dict[Path, bytes]:
     return {path.relative_to(package): path.read_bytes() for path in files}
 
 
-@pytest.mark.slow
+@pytest.mark.end_to_end
 def test_wheel_and_zip_install_the_same_files(clean_python: Path, zip_python: Path) -> None:
     installed = installed_files(clean_python)
     assert installed == installed_files(zip_python)

@@ -63,7 +63,13 @@ def calls_of(function):
     return count
 
 
-@pytest.mark.parametrize("graph", GRAPHS)
+# Each graph takes seconds, so CI leaves these out.
+FURTHER = ("a wide object of a library", "a deep chain", "nested lists", "long lists", "sets")
+
+
+@pytest.mark.parametrize(
+    "graph", [pytest.param(one, marks=pytest.mark.soak if one in FURTHER else ()) for one in GRAPHS]
+)
 def test_the_calls_are_bounded_and_the_loops_own_values_are_still_read(start, graph):
     program = start(1)
     program.change(GRAPHS[graph])

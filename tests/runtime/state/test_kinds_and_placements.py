@@ -320,7 +320,13 @@ class Cell:
         return tuple(on_ranks(ranks, run))
 
 
-@pytest.mark.parametrize(("kind", "layout"), CELLS)
+def in_its_tier(kind, layout):
+    """CI has every kind and every layout.  Of FSDP over tensor parallelism, a subclass has one."""
+    is_further = kind != "plain" and layout.startswith("fsdp_") and layout != "fsdp_packed_rowwise"
+    return pytest.param(kind, layout, marks=pytest.mark.soak if is_further else ())
+
+
+@pytest.mark.parametrize(("kind", "layout"), [in_its_tier(*cell) for cell in CELLS])
 def test_each_cell_is_exact_or_refused(tmp_path, kind, layout):
     cell = Cell(KINDS[kind], (LAYOUTS | PLAIN_LAYOUTS)[layout], tmp_path)
     # A quantized shard's scales have no place in the whole tensor.
