@@ -22,7 +22,7 @@ _READ_LATER = (
 _ONE_THREAD = {"OPENBLAS_NUM_THREADS": "1", "JE_ARROW_MALLOC_CONF": "background_thread:false"}
 _NO_CUDA_DRIVER = {"PYTORCH_NVML_BASED_CUDA_CHECK": "1"}  # as in ftrain's preloader
 _STORE = "--store"
-# A removed image takes up to 40 s to build again, but keeping all of them can fill a disk.
+# A removed image may have to be built again, but keeping all of them can fill a disk.
 _FREE_BYTES = 20 << 30  # images are removed only if the disk has less
 _KEPT_BYTES = 6 << 30  # of one environment's images, then
 _PACKAGES = os.path.join(sys.prefix, "lib/python{}.{}/site-packages".format(*sys.version_info))
