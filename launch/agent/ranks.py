@@ -136,9 +136,9 @@ class LocalRank:
         if error.kind == FailureKind.EXCEPTION and follows_logged_error(error.line):
             line = logged_error(self.stderr.text(_STDERR_WAIT_S)) or error.line
             error = replace(error, line=line)
-        return self.without_secrets(error)
+        return self.withhold_secrets(error)
 
-    def without_secrets(self, error: RankError) -> RankError:
+    def withhold_secrets(self, error: RankError) -> RankError:
         """One of its errors, as others may read it; blocks."""
         return self.secrets.withhold_from(error) if self.secrets else error
 
@@ -185,7 +185,7 @@ def late_failures(killed: Iterable[LocalRank], now_ns: int) -> list[RankFailure]
     """
     failures = []
     for rank in killed:
-        error = rank.without_secrets(read_error_file(rank.placement.error_file))
+        error = rank.withhold_secrets(read_error_file(rank.placement.error_file))
         failure = rank.late_failure(error, now_ns)
         if error.transient:
             failures.append(failure)
@@ -647,10 +647,11 @@ def log_failure(placement: RankPlacement, failure: RankFailure) -> None:
 
     A failure without one, such as a signal, gets a line, so that the log never ends without a word.
     """
+    text = failure.traceback or f"ftrain: rank {failure.rank} failed: {failure.cause}\n"
+    # Unlike owner_only, this leaves an existing log's mode alone: it may be a link to a device.
+    private = partial(os.open, mode=0o600)
     try:
-        path = placement.directory / "stderr.log"
-        with open(path, "a", encoding="utf-8", opener=partial(os.open, mode=0o600)) as log:
-            text = failure.traceback or f"ftrain: rank {failure.rank} failed: {failure.cause}\n"
+        with open(placement.directory / "stderr.log", "a", encoding="utf-8", opener=private) as log:
             log.write(reveal(text))
     except OSError:
         return  # a full disk: the coordinator has it

@@ -321,7 +321,7 @@ class Cell:
 
 
 def in_its_tier(kind, layout):
-    """CI has every kind and every layout.  Of FSDP over tensor parallelism, a subclass has one."""
+    """CI runs each tensor subclass in only one of the costly layouts with two dimensions."""
     is_further = kind != "plain" and layout.startswith("fsdp_") and layout != "fsdp_packed_rowwise"
     return pytest.param(kind, layout, marks=pytest.mark.soak if is_further else ())
 

@@ -91,7 +91,7 @@ class Resizing:
     # ------------------------------------------------------------------ while the ranks run
 
     def tick(self, phase: Phase) -> Restart | Enter | None:
-        """Look for nodes to add.  Only a Session that has not done a step gets no pause."""
+        """Look for nodes to add.  A Session before its first step restarts without a pause."""
         policy = self._policy
         if policy is None:
             return None
