@@ -38,7 +38,7 @@ from ftrain.runtime.integrations import trainer_settings, trainer_work
 from ftrain.runtime.integrations.best_checkpoint import BestStep, EndOfTraining
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
 from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder
-from ftrain.runtime.integrations.pauses import small_parts
+from ftrain.runtime.integrations.pauses import end_training, small_parts
 from ftrain.runtime.integrations.trainer_files import TrainerFiles
 from ftrain.runtime.integrations.trainer_work import NextStep
 from ftrain.runtime.script.objects import packages_of
@@ -729,15 +729,7 @@ class StepDriver:
             self._end_step()
         self._proceed()
         lifecycle.abandon_step()
-        # A restarted program may skip a trainer whose results it finds, and repeat no step of it.
-        lifecycle.generation.page[Word.FIRM_STEP] = lifecycle.run.step
-        lifecycle.finish(paused=paused)
-        if paused:
-            lifecycle.generation.page[Word.TRAINER_PAUSED] = 1
-            lifecycle.warn(
-                f"the trainer has stopped at step {lifecycle.run.own_step}, below its limit: the "
-                "same command continues the run"
-            )
+        end_training(lifecycle, paused=paused)
         if complete_best is not None and self.group is None and not lifecycle.discarding:
             with self.files.unrecorded():
                 complete_best(EndOfTraining(lifecycle, self.best, self._at_other_steps))

@@ -14,8 +14,23 @@ import torch
 
 from ftrain.checkpoint.formats.codec import encode_tree
 from ftrain.comms.errors import StateError
+from ftrain.comms.monitoring.telemetry import Word
+from ftrain.runtime.step.lifecycle import StepLifecycle
 
 _COPIED_ELEMENTS_MAX = 2**20  # a callback may hold a whole model
+
+
+def end_training(lifecycle: StepLifecycle, *, paused: bool) -> None:
+    """The trainer has left its loop as planned, with no step open: save the last step."""
+    # A restarted program may skip a trainer whose results it finds, and repeat no step of it.
+    lifecycle.generation.page[Word.FIRM_STEP] = lifecycle.run.step
+    lifecycle.finish(paused=paused)
+    if paused:
+        lifecycle.generation.page[Word.TRAINER_PAUSED] = 1
+        lifecycle.warn(
+            f"the trainer has stopped at step {lifecycle.run.own_step}, below its limit: the "
+            "same command continues the run"
+        )
 
 
 def small_parts(state: Mapping[str, Any]) -> dict[str, bytes]:
