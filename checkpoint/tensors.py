@@ -18,6 +18,7 @@ from ftrain.checkpoint.formats.image_plan import ImagePlan, Segment, lay_out
 from ftrain.checkpoint.weak_tensor import TensorGoneError, WeakTensor
 from ftrain.comms.protocol.messages import Share
 
+GRADIENT_PREFIX = "gradient:"  # before its parameter's name, in the name of a pending gradient
 _PART_ALIGNMENT_BYTES = 4096
 _SMALL_CHUNK_BYTES = 1024 * 1024
 _MOSTLY_FROZEN = 8  # times as many bytes as the other tensors have

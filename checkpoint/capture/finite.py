@@ -15,7 +15,7 @@ import torch
 from ftrain.checkpoint.formats.image import ImageWriter
 from ftrain.checkpoint.formats.image_plan import ImagePlan, Piece
 from ftrain.checkpoint.non_finite_scan import Worst, is_float, worst_in
-from ftrain.checkpoint.tensors import StateTensor, tensor_view
+from ftrain.checkpoint.tensors import GRADIENT_PREFIX, StateTensor, tensor_view
 from ftrain.comms.errors import FtrainError
 
 
@@ -80,6 +80,8 @@ class FiniteCheck:
                     raise NonFiniteError(suspect)
 
     def _is_worse_than_baseline(self, suspect: BadTensor) -> bool:
+        if suspect.name.startswith(GRADIENT_PREFIX):  # a loss scaler or the script may yet drop it
+            return False
         # Optimizer state is named optimizer/parameter/key, so it matches its parameter's entry.
         allowed = (
             worst for name, worst in self.baseline.items() if f"/{name}/" in f"/{suspect.name}/"

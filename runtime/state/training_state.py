@@ -50,6 +50,8 @@ from ftrain.runtime.state.models.nested import (
 from ftrain.runtime.state.models.places import Places
 from ftrain.runtime.state.models.trainable import Trainable
 from ftrain.runtime.state.optimizers.fused_adam import is_fused_adam, scaled_sharding
+from ftrain.runtime.state.optimizers.gradients import STATE_KEY as GRADIENTS
+from ftrain.runtime.state.optimizers.gradients import PendingGradients
 from ftrain.runtime.state.optimizers.optimizer_state import is_zero, kept_by, moments_ahead
 from ftrain.runtime.state.optimizers.overrides import (
     inner_optimizers,
@@ -186,6 +188,7 @@ class TrainingState:
         self._initial_shapes = encode_tree({n: m.initial_shapes for n, m in self._modules.items()})
         self.hyperparameters = Hyperparameters(self._with_inner(), self.objects)
         self.trainable = Trainable(self.named_parameters)
+        self.gradients = PendingGradients()
 
     @property
     def device(self) -> torch.device:
@@ -478,7 +481,7 @@ class TrainingState:
             self.defers_reading = Deferred in map(type, values_in(extra.values()))
             overridden = self._overridden(layout)
             objects = {name: _state_of(value) for name, value in self.objects.items()}
-        return {
+        small = {
             "layout": layout.skeleton,
             "attached": {prefix: signature for prefix, (_, signature) in self._attached.items()},
             "buffers": {name: self._buffers(name) for name in self._modules},
@@ -495,6 +498,11 @@ class TrainingState:
             "numbers": numbers,
             "objects": taken("object", objects),
         }
+        gradients = self.gradients
+        may_have = gradients.is_unsettled or gradients.carrying or gradients.has_several
+        if may_have and (pending := gradients.state(self._names, nested, self._inline_bytes(""))):
+            small[GRADIENTS] = pending
+        return small
 
     def keep_nested(self) -> Callable[[], dict[str, torch.Tensor]]:
         """Copy the nested tensors to the CPU, and return a function that puts their values back.
@@ -758,7 +766,7 @@ class TrainingState:
         by_key = self.owner.is_trainer  # under --attach, the program has no argument to pass
         self.hyperparameters.reconcile(small, override=override, device=self.device, by_key=by_key)
         self.trainable.load(small.get("trainable"))
-        nested = self._insertion()
+        nested = self.insertion()
         self._load_modules(small, nested)
         for name, optimizer in optimizers.items():
             before = dict(kept_by(optimizer))
@@ -768,6 +776,7 @@ class TrainingState:
                     numbers = _moved(numbers, parameter.device)
                     values = nested.insert_state(numbers, before.get(parameter), parameter)
                     kept_by(optimizer)[parameter].update(values)
+        self.gradients.load(small.get(GRADIENTS, {}), self.named_parameters(), nested)
         # Version 0.1.0 did not find the scaler behind every framework's optimizer.
         if missing := set(self.objects) - set(small["objects"]) - {"scaler"}:
             raise StateError(f"the saved run has no state for {sorted(missing)}")
@@ -823,7 +832,8 @@ class TrainingState:
             for name, saved in waiting.items():
                 self.objects[name].load_state_dict(saved)
 
-    def _insertion(self, ready: Mapping[str, torch.Tensor] | None = None) -> Insertion:
+    def insertion(self, ready: Mapping[str, torch.Tensor] | None = None) -> Insertion:
+        """Return an object that puts nested tensors back; those in ``ready`` need no filling."""
         return Insertion(self.rank, self.world_size, self.device, self.named_parameters(), ready)
 
     def fill_parameters(
@@ -845,7 +855,7 @@ class TrainingState:
     def reload_small(
         self, small: Mapping[str, Any], nested: Mapping[str, torch.Tensor] | None = None
     ) -> None:
-        """Reset buffers, hyperparameters and registered objects to the small tree ``small``.
+        """Reset buffers, hyperparameters, pending gradients and registered objects to ``small``.
 
         It is used, for example, to undo the effects of a skipped step.  Unlike :meth:`load_small`,
         it does not recreate the optimizers' state tensors, and it calls :meth:`finish_load` itself.
@@ -853,12 +863,14 @@ class TrainingState:
         ``nested`` has the tensors that the tree refers to, by name.  An object stays as it is if
         ``small`` has no state for it, or if its state refers to tensors and ``nested`` is None.
         """
-        insertion = self._insertion(nested)
+        insertion = self.insertion(nested)
 
         def complete(saved: Any) -> bool:
             return nested is not None or not any(references_in(saved))
 
         self._load_modules(small, insertion, complete)
+        if GRADIENTS in small and complete(small[GRADIENTS]):
+            self.gradients.load(small[GRADIENTS], self.named_parameters(), insertion)
         if small.get("trainable") is not None:
             self.trainable.load(small["trainable"])
         for name, optimizer in self._optimizers.items():

@@ -509,6 +509,8 @@ class StepLifecycle:
         # A CUDA graph calls no hook that would have counted its update.
         if hooks.stepped and not hooks.update_counted:
             hooks.count_update()
+        if run.training.gradients.is_unsettled:
+            run.training.gradients.settle()
         # The GPU has this step's work queued, so a wait for the previous step leaves it busy.
         if self.generation.records.values_in_flight:
             self._recorder.await_previous()

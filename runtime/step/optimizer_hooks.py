@@ -58,6 +58,7 @@ class OptimizerHooks:
     ) -> None:
         self.graphed = False
         self._run = run
+        self._gradients = run.training.gradients
         self._status = status
         self._loop = loop
         self._announcer = announcer
@@ -73,6 +74,9 @@ class OptimizerHooks:
         """Hook the registered optimizers, ``scaler`` if there is one, and a framework's scalers."""
         training = self._run.training
         keep = self._installed.enter_context
+        # A restore may have replaced the object, for a run that an early release has saved.
+        self._gradients = training.gradients
+        self._gradients.follow(training.hookable())
         for optimizer in training.hookable():
             keep(optimizer.register_step_pre_hook(self.before_step))
             keep(optimizer.register_step_post_hook(self.after_step))
@@ -200,6 +204,12 @@ class OptimizerHooks:
         if self._dry_runs.frozen is not None:
             self._dry_runs.on_update()
             return
+        gradients = self._gradients
+        gradients.update += not self.stepped
+        if optimizer in gradients.last_steps:
+            if gradients.update == 1 or gradients.last_steps[optimizer] < gradients.update - 1:
+                gradients.examine(optimizer)
+            gradients.last_steps[optimizer] = gradients.update
         self.stepped = True
         self.optimizer_steps += 1
         self.count_update()
@@ -218,6 +228,7 @@ class OptimizerHooks:
         except StopRequested:
             self._stop()
         # The step counts as an update also if the scaler finds an inf, and skips the optimizer.
+        self._gradients.update += not self.stepped
         self.stepped = True
         self.optimizer_steps += 1
         self.count_update()
@@ -225,7 +236,12 @@ class OptimizerHooks:
     def _lacks_gradients(self) -> bool:
         return self._strategy.dropped or self._keeps_weights()
 
-    def _after_scaler(self, scaler: Any) -> None:
+    def _after_scaler(self, scaler: Any, optimizer: Any) -> None:
+        gradients = self._gradients
+        # After an overflow the optimizer is not called, but its gradients are used up all the same.
+        if optimizer in gradients.last_steps and gradients.last_steps[optimizer] < gradients.update:
+            gradients.examine(optimizer)
+            gradients.last_steps[optimizer] = gradients.update
         for call in self._announcer.on.after_scaler:
             call(scaler)
 
@@ -234,7 +250,7 @@ def hook_scaler(
     scaler: Any,
     stepping: Callable[[], None],
     dropped: Callable[[], bool],
-    stepped: Callable[[Any], None] = lambda scaler: None,
+    stepped: Callable[[Any, Any], None] = lambda scaler, optimizer: None,
 ) -> Patches:
     """Call ``stepping`` and ``stepped`` around each step of a GradScaler, until this is closed.
 
@@ -247,7 +263,7 @@ def hook_scaler(
         if dropped():
             return None
         result = step(*args, **kwargs)
-        stepped(scaler)
+        stepped(scaler, args[0] if args else kwargs["optimizer"])
         return result
 
     def hooked_update(update: Callable[..., None], new_scale: Any = None) -> None:

@@ -12,6 +12,7 @@ copies the bytes into the tensors and reads them back.
 - ``planned.py``: restores the checkpoint that the coordinator chose, without a snapshot manager.
 - ``saved_ranks.py``: what a version's ranks have saved, without the bytes.
 - ``other_layout.py``: restores a script's own pipeline with other stages or replicas.
+- ``merged_gradients.py``: restores pending gradients on other ranks than have saved them.
 - ``released_names.py``: translates the tensor names in checkpoints of release 0.1.0.
 - ``released_layouts.py``: reads tensor subclasses and packed shards as releases up to 0.6.0 saved
   them.

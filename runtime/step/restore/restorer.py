@@ -22,6 +22,7 @@ from ftrain.runtime.state.imported import IMPORTED, take_model
 from ftrain.runtime.state.loading.barrier import Point
 from ftrain.runtime.state.loading.owner import NOT_ADMITTED
 from ftrain.runtime.state.models.modules import current_name
+from ftrain.runtime.state.optimizers.gradients import STATE_KEY as GRADIENTS
 from ftrain.runtime.state.optimizers.replication import require_same_state
 from ftrain.runtime.state.repartition.stages import owners_of
 from ftrain.runtime.state.seeding.regrouping import (
@@ -35,6 +36,7 @@ from ftrain.runtime.state.stages import saved_layout, stage_of
 from ftrain.runtime.state.tensors.fsdp1 import is_flattened
 from ftrain.runtime.state.tensors.sharding import ranks_of
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step.restore.merged_gradients import merge_gradients
 from ftrain.runtime.step.restore.other_layout import OtherLayout, other_layout
 from ftrain.runtime.step.restore.released_layouts import as_released
 from ftrain.runtime.step.restore.released_names import released_names, renamed_state
@@ -120,7 +122,9 @@ def _load(
     if is_per_rank and (resized or layout is not None):
         ranks = range(saved_size) if layout is None else sorted(layout.candidates)
         require_same_state([read(rank)["state"] for rank in ranks], saved_size)
+    has_other_stages = layout is not None and not layout.same_parts
     if stage is not None and saved_layout(small) != stage.layout:
+        has_other_stages = True
         saved = [read(rank) for rank in range(saved_size)]
         small = stage.repartition(state, saved, set(map(current_name, restoration.names)))
         topology = ""
@@ -134,8 +138,15 @@ def _load(
         )
     restoration.progress.barrier.wait(Point.OPENED)
     state.restores_same_model = restoration.same_model
+    has_gradients = bool(small["state"].get(GRADIENTS, {}).get("tensors"))
+    merges = has_other_stages or (has_gradients and (resized or layout is not None))
+    # A stage that CheckFree rebuilds has other weights, and begins without gradients.
+    if merges or lost:
+        small["state"].pop(GRADIENTS, None)
     state.load_small(small["state"])
     _fill(state, restoration, small["state"], topology, lost, layout)
+    if merges and not lost:
+        merge_gradients(state, restoration, read, layout)
     restoration.progress.barrier.wait(Point.FILLED)
     state.finish_load()
     return small

@@ -19,11 +19,13 @@ import numpy as np
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
+from ftrain.checkpoint.tensors import GRADIENT_PREFIX
 from ftrain.comms.errors import FtrainError, SkipError
 from ftrain.runtime.base.patching.catalog import SESSION
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.script.put_back import remember
 from ftrain.runtime.state.models.nested import references_in
+from ftrain.runtime.state.optimizers.gradients import STATE_KEY as GRADIENTS
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.tensor_parts import parts_of
 from ftrain.runtime.state.tensors.write_guard import WriteGuard
@@ -49,6 +51,7 @@ class FrozenState:
         self._run, self._on_update = run, on_update
         training = run.training
         small = training.small(training.layout())
+        small.pop(GRADIENTS, None)  # _remember_gradient() puts them back
         self._small = encode_tree(small)
         self._nested = training.nested_tensors()
         self._fixed = {
@@ -61,8 +64,10 @@ class FrozenState:
         self._user = {key: _remembered(run.user, key) for key in run.user}
         self._undo = ExitStack()
         run.hooks.remember(self._undo, training.device)
+        pending = set(map(id, training.gradients.parameters()))
         for parameter in training.named_parameters().values():
-            _remember_gradient(parameter, self._undo, needed=accumulating)
+            needed = accumulating or id(parameter) in pending
+            _remember_gradient(parameter, self._undo, needed=needed)
         tensors = self._large_tensors(small)
         self._digest = start_digest(tensors)[1]
         self._guards = Patches(SESSION)
@@ -115,7 +120,7 @@ class FrozenState:
         return [one.tensor for one in training.layout().tensors] + [
             part
             for name, tensor in nested
-            if name not in of_cursors
+            if name not in of_cursors and not name.startswith(GRADIENT_PREFIX)
             for _, part in parts_of(name, tensor)
         ]
 
