@@ -61,7 +61,7 @@ from ftrain.runtime.state.optimizers.overrides import (
     steps_prevented,
 )
 from ftrain.runtime.state.optimizers.replication import Unequal, own_holding, per_rank_optimizers
-from ftrain.runtime.state.schedules.hyperparameters import Hyperparameters, groups_of
+from ftrain.runtime.state.schedules.hyperparameters import NESTED_KEY, Hyperparameters, groups_of
 from ftrain.runtime.state.seeding.batch_groups import BatchGroup, batch_group_of
 from ftrain.runtime.state.tensors.fsdp1 import fsdp1_units, is_flattened
 from ftrain.runtime.state.tensors.sharding import (
@@ -498,6 +498,8 @@ class TrainingState:
             "numbers": numbers,
             "objects": taken("object", objects),
         }
+        if self.hyperparameters.nested:
+            small[NESTED_KEY] = self.hyperparameters.nested_state()
         gradients = self.gradients
         may_have = gradients.is_unsettled or gradients.carrying or gradients.has_several
         if may_have and (pending := gradients.state(self._names, nested, self._inline_bytes(""))):
@@ -831,6 +833,7 @@ class TrainingState:
                     load_optimizer(self._optimizers[name], saved, _ByAnyName(layout.live))
             for name, saved in waiting.items():
                 self.objects[name].load_state_dict(saved)
+        self.hyperparameters.keep_edits()
 
     def insertion(self, ready: Mapping[str, torch.Tensor] | None = None) -> Insertion:
         """Return an object that puts nested tensors back; those in ``ready`` need no filling."""

@@ -343,6 +343,7 @@ class StepLifecycle:
         self._status.stage = BETWEEN_STEPS
         run.seeding.observe(self.skips.source())
         self._warn_if_any(KEPT.start(resumed=run.random is not None and run.step > 0))
+        run.training.hyperparameters.keep_edits(last=True)
         run.seeding.observe_kept()
         self._warn_if_any(run.training.end_set_up())
         for call in self._announcer.on.loop_started:

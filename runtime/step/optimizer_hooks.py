@@ -16,6 +16,7 @@ from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.runtime.base.patching.catalog import SESSION
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.data.skips import Skips
+from ftrain.runtime.state.optimizers.gradients import PendingGradients
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.step.budget.bookkeeping import BookkeepingTimer
 from ftrain.runtime.step.loop_settings import LoopSettings
@@ -42,6 +43,7 @@ class OptimizerHooks:
 
     _strategy: ReplicaStrategy
     _dry_runs: DryRuns
+    _gradients: PendingGradients
 
     def __init__(
         self,
@@ -58,7 +60,6 @@ class OptimizerHooks:
     ) -> None:
         self.graphed = False
         self._run = run
-        self._gradients = run.training.gradients
         self._status = status
         self._loop = loop
         self._announcer = announcer
@@ -74,7 +75,6 @@ class OptimizerHooks:
         """Hook the registered optimizers, ``scaler`` if there is one, and a framework's scalers."""
         training = self._run.training
         keep = self._installed.enter_context
-        # A restore may have replaced the object, for a run that an early release has saved.
         self._gradients = training.gradients
         self._gradients.follow(training.hookable())
         for optimizer in training.hookable():

@@ -68,7 +68,7 @@ class Schedule:
             name: value
             for one in _nested(self._scheduler)
             for function in getattr(one, "lr_lambdas", ())
-            for name, value in _variables(function).items()
+            for name, value in variables_of(function).items()
             if type(value) in (int, float)
         }
 
@@ -141,7 +141,7 @@ def _on_curve(function: _Factor, curve: Curve | None) -> _Factor:
 
 def _with_numbers(function: Any, numbers: Mapping[str, float]) -> Any:
     """A copy of ``function`` that refers to other numbers, so the script's stay as they are."""
-    own = _variables(function)
+    own = variables_of(function)
     other = {k: v for k, v in numbers.items() if type(own.get(k)) in (int, float) and own[k] != v}
     if isinstance(function, partial):
         keywords = {name: other.pop(name, value) for name, value in function.keywords.items()}
@@ -170,9 +170,10 @@ def _position(state: Mapping[str, Any]) -> int:
     return int(state["last_epoch"]) if "last_epoch" in state else _position(state["_schedulers"][0])
 
 
-def _variables(function: Any) -> dict[str, Any]:
+def variables_of(function: Any) -> dict[str, Any]:
+    """The values that ``function`` refers to, and those of their attributes that it names."""
     if isinstance(function, partial):
-        return _variables(function.func) | function.keywords
+        return variables_of(function.func) | function.keywords
     if not isinstance(function, FunctionType):
         return {}
     names = mentioned_names(function)

@@ -3,6 +3,9 @@
 A snapshot holds the values that the script had set when it created the Session.  Comparing those
 with this launch's tells an edit from the work of a scheduler.  A value that follows the number of
 ranks is no edit.
+
+A *nested* scheduler or optimizer is not registered itself, but held by an object that is.  Its
+settings are saved and compared too, and that object restores it.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.errors import StateError
 from ftrain.runtime.state.resize.history import rates_of
 from ftrain.runtime.state.resize.ratios import SizeChange
+from ftrain.runtime.state.schedules.copies import Edits, nested_in
 from ftrain.runtime.state.schedules.curves import Curve, Schedule
 from ftrain.runtime.state.schedules.stretching import Settings, is_on_curve, stretch, value_at
 
@@ -29,6 +33,7 @@ _OVERRIDE = "pass Session(override_hyperparameters=True)"
 _OVERRIDE_KEY = "set checkpoint.override_hyperparameters=true"
 _OF_SCHEDULERS = ("objects", "functions")
 _SHOWN = 4
+NESTED_KEY = "nested_settings"
 _Path = tuple[Any, ...]
 _Change = tuple[_Path, Any, Any]
 
@@ -49,15 +54,36 @@ class Hyperparameters:
 
     def __init__(self, optimizers: Mapping[str, Optimizer], objects: Mapping[str, Any]) -> None:
         self._optimizers = optimizers
-        self._schedules = schedules = {
-            n: Schedule(o, optimizers)
+        own = {
+            n: o
             for n, o in objects.items()
             if isinstance(o, LRScheduler) or n.startswith("scheduler")
         }
+        registered = [Schedule(one, optimizers) for one in own.values()]
+
+        def is_registered(value: Any) -> bool:
+            is_listed = any(value is one for one in (*optimizers.values(), *own.values()))
+            return is_listed or any(one.holds(value) for one in registered)
+
+        self.nested = dict(nested_in(objects, is_registered))
+        self._nested_optimizers = {n: o for n, o in self.nested.items() if isinstance(o, Optimizer)}
+        self._nested_schedulers = {
+            n: o for n, o in self.nested.items() if isinstance(o, LRScheduler)
+        }
+        self._all_optimizers = {**optimizers, **self._nested_optimizers}
+        self._schedulers = own | self._nested_schedulers
+        schedules = {n: Schedule(o, self._all_optimizers) for n, o in self._schedulers.items()}
+        for name, part in self._nested_schedulers.items():  # the script may hold a phase as well
+            if any(one.holds(part) for other, one in schedules.items() if other != name):
+                del schedules[name], self._schedulers[name], self.nested[name]
+        self._nested_schedulers = {n: o for n, o in self._schedulers.items() if n not in own}
+        self._all_schedules = schedules
+        self._schedules = schedules  # without nested ones that the restored state lacks
+        self._edits: Edits | None = None  # of the newest restore, until the loop starts
         self._script = encode_tree(
             {
-                "groups": groups_of(optimizers),
-                "objects": {name: objects[name].state_dict() for name in schedules},
+                "groups": groups_of(self._all_optimizers),
+                "objects": {name: one.state_dict() for name, one in self._schedulers.items()},
                 "classes": {name: one.classes() for name, one in schedules.items()},
                 "functions": {name: one.arguments() for name, one in schedules.items()},
                 "curves": {},  # those that a scheduler keeps following after a resize
@@ -86,9 +112,55 @@ class Hyperparameters:
         Raises StateError, without ``override``, for a scheduler that can't take the saved state.
         """
         self._remedy = _OVERRIDE_KEY if by_key else _OVERRIDE
+        nested = small.get(NESTED_KEY, {})
+        whole: dict[str, Any] = {"hyperparameters": small.get("hyperparameters")}
+        for part in ("groups", "objects"):
+            held = {n: one for n, one in nested.get(part, {}).items() if n in self.nested}
+            whole[part] = small[part] | held
+        self._schedules = {
+            name: one
+            for name, one in self._all_schedules.items()
+            if name in whole["objects"] or name not in self.nested
+        }
+        names = self._schedules.keys() & whole["objects"].keys()
+        states = {name: whole["objects"][name] for name in names}
+        saved = deepcopy({"groups": whole["groups"], "objects": states})
+        live = deepcopy(self.nested_state())
+        self._reconcile(whole, override, device)
+        for name in self._schedules.keys() & whole["objects"].keys() - self.nested.keys():
+            small["objects"][name] = whole["objects"][name]
+        self._edits = Edits(self._all_optimizers, self._schedulers, saved, whole)
+        # Moving a scheduler to a new curve has stepped it, and perhaps nothing restores it.
+        for name, state in live["objects"].items() if override else ():
+            self._schedulers[name].load_state_dict(state)
+
+    def nested_state(self) -> dict[str, Any]:
+        """The nested optimizers' groups and schedulers' states, for the small tree."""
+        states = {name: one.state_dict() for name, one in self._nested_schedulers.items()}
+        return {"groups": groups_of(self._nested_optimizers), "objects": states}
+
+    def keep_edits(self, *, last: bool = False) -> None:
+        """Objects have loaded their states: undo what their copies of the settings have reverted.
+
+        ``last``: the loop starts, so nothing else will be loaded.
+        """
+        if self._edits is not None:
+            self._edits.put_back()
+            if last:
+                self._edits.rebase_others()
+                self._edits = None
+
+    def _reconcile(
+        self, small: dict[str, Any], override: bool, device: torch.device | None
+    ) -> None:
         new = decode_tree(self._script, device)
         recorded = small.get("hyperparameters")
         old = decode_tree(recorded, device) if recorded else _inferred(small, new, override)
+        for name in self.nested:  # an earlier release, or another script, has not recorded it
+            part = "objects" if name in self._schedulers else "groups"
+            if name not in small[part] or name not in old[part]:
+                for key in _OF_SCHEDULERS if part == "objects" else [part]:
+                    old.setdefault(key, {})[name] = deepcopy(new[key][name])
         replaced = self._replaced(small, old, new, override)
         changes = [
             (path, before, after)
@@ -134,7 +206,7 @@ class Hyperparameters:
 
     def is_scheduler(self, value: object) -> bool:
         """Whether ``value`` is a registered scheduler."""
-        return any(one.holds(value) for one in self._schedules.values())
+        return any(one.holds(value) for one in self._all_schedules.values())
 
     def _stretch(
         self,
@@ -182,7 +254,7 @@ class Hyperparameters:
         found = {}
         for name, after in new["classes"].items():
             if name not in small["objects"]:
-                if override:
+                if override and name not in self.nested:
                     found[name] = "none", after
                 continue
             saved, own = _settings(small["objects"][name]), _settings(new["objects"][name])

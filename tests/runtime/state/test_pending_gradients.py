@@ -56,7 +56,8 @@ class Job:
         )
 
     def equals(self, other):
-        return all(map(torch.equal, self.model.parameters(), other.model.parameters()))
+        pairs = zip(self.model.parameters(), other.model.parameters(), strict=True)
+        return all(torch.equal(*pair) for pair in pairs)
 
 
 def update(optimizer, **how):

@@ -14,6 +14,7 @@ from ftrain.comms.errors import NumericsError
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.state.data.opening import open_data
+from ftrain.runtime.state.optimizers.gradients import PendingGradients
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
@@ -220,7 +221,7 @@ class Hooked:
         self.weight = torch.nn.Parameter(torch.zeros(1))
         self.weight.grad = torch.ones(1)
         self.optimizer = kind([self.weight], lr=1.0)
-        training = SimpleNamespace(hookable=lambda: [self.optimizer])
+        training = SimpleNamespace(hookable=lambda: [self.optimizer], gradients=PendingGradients())
         self.run = SimpleNamespace(training=training, step=0, updates=0)
         self.status = StepStatus(Stage.IN_STEP)
         self.loop = LoopSettings()
