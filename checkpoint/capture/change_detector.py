@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 import torch
 
-from ftrain.checkpoint.capture.checksums import SummedPiece, checksums
+from ftrain.checkpoint.capture.checksums import SummedPiece, short_checksum
 from ftrain.checkpoint.capture.copying import bytes_of
 from ftrain.checkpoint.capture.write_tracker import TrackedPages, WriteTracker
 from ftrain.checkpoint.formats.digest import digest_of
@@ -156,4 +156,4 @@ class ChangeDetector:
 
     def _enqueue_sums(self) -> dict[torch.device, torch.Tensor]:
         """Enqueue the GPU parts' checksums, and return them as one tensor for each device."""
-        return {device: checksums(pieces) for device, pieces in self._gpu_pieces.items()}
+        return {device: short_checksum(pieces) for device, pieces in self._gpu_pieces.items()}

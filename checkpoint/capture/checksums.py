@@ -9,15 +9,27 @@
    (:meth:`BoundaryChecksums.verify`).
 
 A *piece* is the range of one tensor's bytes that lies in one chunk.  Its checksum is the column
-sums of its bytes as a matrix of 64-bit words, followed by the bytes that don't fill a row.  Integer
-sums are exact in any order, and need one kernel and one pass.
+sums and the row sums of its bytes as a matrix of 64-bit words, followed by the bytes that don't
+fill a row.  Integer sums are exact in any order.
+
+The two kinds of sums take a kernel each.  One sum can't do, since it is blind to a swap of any two
+words that it adds up, and torch has no weighted sum of integers for CUDA without a temporary of the
+input's size.  A tensor's whole chunks share their kernels.
+
+A change is missed only if it cancels in every row and in every column, modulo 2**64.  That takes at
+least four changed words, at the corners of a rectangle.  So the checksum notices:
+
+- every change of up to three words, or within 4,000 adjacent bytes;
+- a swap of two ranges at any distance, unless it leaves all those sums as they were.  Words that
+  differ by chance don't.  Regular data can, as when two one-hot rows are swapped whose distance is
+  a multiple of 4,072 bytes.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import compress
+from itertools import batched, compress, pairwise
 
 import numpy as np
 import torch
@@ -32,8 +44,11 @@ from ftrain.comms.errors import FtrainError
 # The row length is a prime, so that the rows of a tensor don't line up with the matrix's rows.
 _ROW_WORDS = 509
 _ROW_BYTES = 8 * _ROW_WORDS
-# A piece with fewer rows serves as its own checksum, which saves a kernel.
+# A piece with fewer rows serves as its own checksum, which saves the kernels.
 _ROWS_MIN = 4
+_SHORT_BYTES_MAX = 16 * 1024  # more than _ROWS_MIN rows, so that anything longer shrinks
+# So many pieces' checksums are on the GPU at a time: 10 MB for chunks of 16 MB, twice while joined.
+_JOINED_MAX = 256
 
 
 class TensorWrittenError(FtrainError):
@@ -64,30 +79,41 @@ class SummedPiece:
         self._matrix_start = head_bytes if has_matrix else 0
         self._matrix_stop = head_bytes + rows * _ROW_BYTES if has_matrix else 0
 
-        # The size of the checksum: the head, the tail, and one row of sums.
-        self.nbytes = (
-            nbytes
-            - (self._matrix_stop - self._matrix_start)
-            + (_ROW_BYTES if self._matrix_stop else 0)
-        )
+        # The size of the checksum: a word for each column and each row, the head and the tail.
+        self.nbytes = nbytes - (self._matrix_stop - self._matrix_start)
+        self.nbytes += 8 * (_ROW_WORDS + rows) if has_matrix else 0
 
-    def launch(self) -> list[torch.Tensor]:
-        """Enqueue the sum in the current stream, and return the checksum's parts.
+    def follows(self, other: SummedPiece) -> bool:
+        """Whether it comes right after ``other`` in one tensor, and is divided in the same way."""
+        start, nbytes = other._range
+        is_next = self.tensor is other.tensor and self._range == (start + nbytes, nbytes)
+        return is_next and nbytes % 8 == 0
 
+    def launch(self, count: int = 1) -> list[torch.Tensor]:
+        """Enqueue the sums in the current stream, and return the checksum's parts.
+
+        With a ``count``, they are those of so many pieces, each of which :meth:`follows` the last.
         Some parts are views of the live tensor, so the caller must copy them next in that stream.
         """
-        data = self.tensor.read(*self._range)
+        start, nbytes = self._range
+        data = self.tensor.read(start, count * nbytes)
         parts = [data]
         if self._matrix_stop:
+            batch = (count,) if count > 1 else ()
             sizes = (
                 self._matrix_start,
                 self._matrix_stop - self._matrix_start,
-                self._range[1] - self._matrix_stop,
+                nbytes - self._matrix_stop,
             )
-            head, matrix, tail = data.split_with_sizes(sizes)
-            sums = matrix.view(torch.int64).view(-1, _ROW_WORDS).sum(0)
+            head, words, tail = (data.view(count, -1) if batch else data).split_with_sizes(
+                sizes, -1
+            )
+            matrix = words.view(torch.int64).view(*batch, -1, _ROW_WORDS)
+            parts = [matrix.sum(-2).view(torch.uint8), matrix.sum(-1).view(torch.uint8)]
             # Append the head and the tail, unless they are empty.
-            parts = [sums.view(torch.uint8), *compress((head, tail), sizes[::2])]
+            parts += compress((head, tail), sizes[::2])
+            if batch:
+                return [torch.cat(parts, -1).view(-1)]
 
         # For a tensor that is not contiguous, ``data`` is in a temporary copy.  Views would keep
         # that allocated, so the parts are joined here.
@@ -100,14 +126,21 @@ class SummedPiece:
         matrix = np.frombuffer(copy[self._matrix_start : self._matrix_stop], np.int64).reshape(
             -1, _ROW_WORDS
         )
-        return b"".join(
-            (matrix.sum(0).tobytes(), copy[: self._matrix_start], copy[self._matrix_stop :])
-        )
+        sums = matrix.sum(0).tobytes(), matrix.sum(1).tobytes()
+        return b"".join((*sums, copy[: self._matrix_start], copy[self._matrix_stop :]))
 
 
-def checksums(pieces: Iterable[SummedPiece]) -> torch.Tensor:
+def checksums(pieces: Sequence[SummedPiece]) -> torch.Tensor:
     """Enqueue the checksums of pieces on one device, and return them joined."""
-    return torch.cat([part for piece in pieces for part in piece.launch()])
+    firsts = [n for n, piece in enumerate(pieces) if not (n and piece.follows(pieces[n - 1]))]
+    runs = pairwise([*firsts, len(pieces)])
+    return torch.cat([part for first, end in runs for part in pieces[first].launch(end - first)])
+
+
+def short_checksum(pieces: Sequence[SummedPiece]) -> torch.Tensor:
+    """Enqueue one checksum of pieces on one device, which is small enough to keep there."""
+    groups = batched(pieces, _JOINED_MAX, strict=False)
+    return _shortened(torch.cat([_shortened(checksums(group)) for group in groups]))
 
 
 def checksum(tensor: torch.Tensor) -> torch.Tensor:
@@ -118,7 +151,12 @@ def checksum(tensor: torch.Tensor) -> torch.Tensor:
     # An unaligned tensor would have a head, and so other rows than an equal, aligned one.
     if tensor.storage_offset() * tensor.element_size() % 8:
         tensor = tensor.clone()
-    return checksums([SummedPiece(tensor, 0, tensor.nbytes)])
+    return _shortened(checksums([SummedPiece(tensor, 0, tensor.nbytes)]))
+
+
+def _shortened(sums: torch.Tensor) -> torch.Tensor:
+    """The row sums grow with the data, so a long checksum is replaced by its own."""
+    return sums if len(sums) <= _SHORT_BYTES_MAX else checksum(sums)
 
 
 class BoundaryChecksums:
@@ -131,14 +169,21 @@ class BoundaryChecksums:
         # For each chunk, its pieces and their places in the image.
         self.chunks: dict[int, dict[SummedPiece, Piece]] = {}
         self._by_device: dict[torch.device, list[SummedPiece]] = {}
+        by_name: dict[str, WeakTensor] = {}  # one object, for SummedPiece.follows()
         for chunk, piece, tensor in pieces:
-            summed = SummedPiece(tensor, piece.start, piece.nbytes)
+            name = piece.segment.name
+            summed = SummedPiece(by_name.get(name, tensor), piece.start, piece.nbytes)
+            by_name[name] = summed.tensor
             self.chunks.setdefault(chunk, {})[summed] = piece
             self._by_device.setdefault(tensor.device, []).append(summed)
 
     def launch(self) -> PendingChecksums:
         """Enqueue all sums and their copy to the host, in the training streams at a boundary."""
-        copies = [(pieces, copy_to_host(checksums(pieces))) for pieces in self._by_device.values()]
+        copies = [
+            (group, copy_to_host(checksums(group)))
+            for pieces in self._by_device.values()
+            for group in batched(pieces, _JOINED_MAX, strict=False)
+        ]
         return PendingChecksums(self.chunks, copies)
 
     def verify(self, writer: ImageWriter, chunk: int) -> None:
@@ -153,8 +198,8 @@ class PendingChecksums:
     """One boundary's checksums. They may be read once the GPUs have passed that boundary."""
 
     chunks: dict[int, dict[SummedPiece, Piece]]
-    # For each device, its pieces and the host tensor that receives their joined checksums.
-    copies: Sequence[tuple[list[SummedPiece], torch.Tensor]]
+    # Groups of one device's pieces, each with the host tensor that receives their joined checksums.
+    copies: Sequence[tuple[Sequence[SummedPiece], torch.Tensor]]
 
     def store(self, writer: ImageWriter) -> None:
         """Put a digest of each chunk's checksums into its entry of the chunk table.

@@ -18,6 +18,7 @@ from ftrain.runtime.integrations.megatron.slices import Slice
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.tensors.tensor_parts import is_wrapper
 
+_CHECKSUM_VERSION = 1  # so that an earlier release's checksum, which is another, is not compared
 _DIFFERENT = Note(
     Severity.LOST,
     "the FP8 parameters as cast from the master weights",
@@ -36,7 +37,7 @@ class CastParameters:
         self._wrappers = [wrapper for model in models for wrapper in model.cast_late]
         self._slices = [one for one in slices if id(one.parameter) in names]
         ranges = [(names[id(one.parameter)], *one.span) for one in self._slices]
-        self._ranges = xxhash.xxh3_64_hexdigest(repr(ranges).encode())
+        self._ranges = xxhash.xxh3_64_hexdigest(repr(ranges).encode(), seed=_CHECKSUM_VERSION)
         self._are_current = True
         self._saved: Mapping[str, Any] | None = None
 
