@@ -31,7 +31,7 @@ from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, TrainerAttributes
-from ftrain.runtime.extensions.experiment.ownership import Experiment, expects_state
+from ftrain.runtime.extensions.experiment.ownership import Experiment, expects_state, experiment_of
 from ftrain.runtime.extensions.experiment.place import loop_variables, output_of
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
 from ftrain.runtime.integrations import trainer_settings, trainer_work
@@ -187,9 +187,7 @@ class StepDriver:
 
     @property
     def _experiment(self) -> Experiment:
-        owner = self.lifecycle.run.training.owner
-        assert isinstance(owner, Experiment)
-        return owner
+        return experiment_of(self.lifecycle.run)
 
     @property
     def earlier_output(self) -> str:

@@ -9,13 +9,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.base.patching.patches import Patches
-from ftrain.runtime.integrations import next_steps, trainer_settings, trainer_work
+from ftrain.runtime.extensions.experiment.ownership import Experiment, experiment_of
+from ftrain.runtime.extensions.experiment.records import OwnCheckpoint
+from ftrain.runtime.integrations import next_steps, own_load, trainer_work
 from ftrain.runtime.integrations.interface import Attachment
+from ftrain.runtime.integrations.pauses import end_training
 from ftrain.runtime.session import driven
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.step.lifecycle import StepLifecycle
@@ -32,6 +36,8 @@ _ROUTER_COUNTS = ("tokens_per_expert_E", "required_bias_histogram_EB")
 class TitanAdapter:
     """One ``train()`` call."""
 
+    _experiment: Experiment  # once the Session exists
+
     def __init__(self, trainer: Any, attachment: Attachment) -> None:
         self._trainer, self._attachment = trainer, attachment
         self._engine = _part(trainer, "engine")
@@ -41,6 +47,8 @@ class TitanAdapter:
         self._after_update = ExitStack()
         self._step_done = False  # train_step() has returned
         self._stop: SystemExit | None = None
+        self._is_first_rank = attachment.driver.environment.rank == 0
+        self._is_saving = False  # a checkpoint was begun since that rank has read the folder
 
     def __call__(self, train: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         """Call ``train`` with the hooks in place."""
@@ -55,7 +63,10 @@ class TitanAdapter:
         call.parts = {"config": config}
         if (saving := getattr(config, "checkpointer", None)) is not None:
             step = saving.load_step if saving.load_step >= 0 else None
-            trainer_settings.describe_start(call, saving.initial_load_path, step)
+            options = {
+                "exclude_from_loading": ",".join(sorted(saving.exclude_from_loading)) or None
+            }
+            own_load.describe(call, weights=saving.initial_load_path, step=step, options=options)
         with Patches() as patches, self._after_update:
             patches.wrap(self._trainer, "should_continue_training", self._should_continue)
             patches.wrap(self._trainer, "train_step", self._train_step)
@@ -85,6 +96,7 @@ class TitanAdapter:
         states = getattr(self._checkpointer, "states", {})
         further = {name: one for name, one in states.items() if name not in _OWN_STATES}
         self._attachment.driver.call.from_checkpoint = engine.state_dict()["step"] > 0
+        self._attachment.driver.call.own_checkpoint = newest = self._newest_checkpoint()
         session = self._attachment.session(
             model=parts[0] if len(parts) == 1 else {str(n): part for n, part in enumerate(parts)},
             optimizer=list(_part(optim, "optimizers")),  # the container's state_dict() is flattened
@@ -99,6 +111,9 @@ class TitanAdapter:
         KEPT.names.update((id(module), name) for module in modules for name in _ROUTER_COUNTS)
         KEPT.names.add((id(engine), "loss"))  # each step sets it before it reads it
         self._lifecycle = lifecycle = driven(session)
+        self._experiment = experiment_of(lifecycle.run)
+        if not self._experiment.is_restart:
+            self._experiment.saw_own_checkpoint(newest)
         # A step ends early only if the data runs out, and the default loader repeats its data.
         repeats = getattr(getattr(self._trainer.config, "dataloader", None), "repeat", False)
         lifecycle.loop.configure(
@@ -108,6 +123,20 @@ class TitanAdapter:
         if lifecycle.run.random is None:  # a new run, or imported weights
             lifecycle.start_counting_at(engine.state_dict()["step"])
         return lifecycle
+
+    def _newest_checkpoint(self) -> OwnCheckpoint | None:
+        """On rank 0: the one from which torchtitan would resume; None if that is not known."""
+        checkpointer: Any = self._checkpointer
+        if not (self._is_first_rank and hasattr(checkpointer, "_find_load_step")):
+            return None
+        try:
+            step = checkpointer._find_load_step()
+        except OSError:  # its storage's errors are for its own saves to report
+            return None
+        if step < 0:
+            return OwnCheckpoint()
+        path = Path(checkpointer._create_checkpoint_id(step))
+        return own_load.checkpoint_at(step, path, path.parent, has_tracker=False)
 
     @property
     def _microbatches(self) -> int:
@@ -121,10 +150,12 @@ class TitanAdapter:
                 step = lifecycle.run.own_step + 2  # the current one is not counted yet
                 following = next_steps.of_torchtitan(self._trainer, self._checkpointer, step)
                 trainer_work.prepare_for(lifecycle, following)
-            self._end_step(lifecycle)
-            if not original():
-                self._finish(paused=not lifecycle.run.finished)
+            # A subclass may stop below the limit, and would not know of that after a restart.
+            if self._experiment.record.paused or not original():
+                self._experiment.pause()
+                self._finish()
                 return False
+            self._end_step(lifecycle)
             if lifecycle.run.finished:  # a subclass trains beyond training.steps
                 lifecycle.run.total_steps = None
             return lifecycle.begin_step(lambda: None)
@@ -150,6 +181,12 @@ class TitanAdapter:
         saved = original(*arguments, **named)
         if saved and self._lifecycle is not None:
             trainer_work.follow_save(self._lifecycle)
+            self._is_saving = self._is_first_rank
+        if self._is_saving:
+            future = getattr(self._checkpointer, "save_future", None)
+            if saved or future is None or future.done():
+                self._is_saving = not (future is None or future.done())
+                self._experiment.saw_own_checkpoint(self._newest_checkpoint())
         return saved
 
     def _validate(self, original: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
@@ -182,12 +219,14 @@ class TitanAdapter:
         if flush := getattr(getattr(self._trainer, "metrics_processor", None), "flush", None):
             flush()
 
-    def _finish(self, *, paused: bool = False) -> None:
+    def _finish(self) -> None:
         if (lifecycle := self._lifecycle) is None:
             raise _bypassed()
         self._end_step(lifecycle)
         lifecycle.start()  # a restart after the last step begins none
-        lifecycle.finish(paused=paused)
+        if lifecycle.stage is Stage.BETWEEN_STEPS:
+            paused = self._experiment.record.paused and not lifecycle.run.finished
+            end_training(lifecycle, paused=paused)
 
 
 class _LoaderState:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import os
 import sys
 import weakref
 from collections import Counter
@@ -15,12 +14,7 @@ import torch
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.experiment.description import Description, Settings
-from ftrain.runtime.extensions.experiment.differences import (
-    CALLBACK,
-    EVALUATION_DATA,
-    START_STEP,
-    START_WEIGHTS,
-)
+from ftrain.runtime.extensions.experiment.differences import CALLBACK, EVALUATION_DATA
 from ftrain.runtime.extensions.experiment.place import output_of
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.integrations.lightning_state import callbacks_of
@@ -49,16 +43,6 @@ def parts_of(trainer: object) -> dict[str, Any]:
         return {"trainer": trainer}
     held = getattr(trainer, "__dict__", {})
     return {name: held[name] for name in Rules.TRAINER_SETTINGS if name in held}
-
-
-@guarded(FINGERPRINTS)
-def describe_start(call: TrainerCall, weights: str | None, step: int | None) -> None:
-    """Record what the trainer is told to load.  Its other checkpoint settings are harmless."""
-    found = Description(call.output)
-    is_local = weights and "://" not in str(weights)
-    found.add(START_WEIGHTS, os.path.abspath(str(weights)) if is_local else weights or None)
-    found.add(START_STEP, step)
-    call.configuration = found.texts()
 
 
 @guarded(FINGERPRINTS)

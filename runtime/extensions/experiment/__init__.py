@@ -41,5 +41,6 @@ Comparing that with a record:
 
 - ``comparison.py``: compares this process with the saved records.
 - ``changes.py``: builds an ``Identity``, and sorts its differences from a saved one by their kind.
+- ``loads.py``: finds the changes that are meant for a trainer's own load, which is left out.
 - ``differences.py``: compares descriptions, and excuses what follows a limit or the world size.
 """

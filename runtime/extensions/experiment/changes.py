@@ -16,12 +16,11 @@ from ftrain.comms.environment import RankEnvironment
 from ftrain.comms.files.withheld import withhold_credentials
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.experiment import loads
 from ftrain.runtime.extensions.experiment.differences import (
     CLASS,
     DIGEST,
     SEED,
-    START_STEP,
-    START_WEIGHTS,
     Circumstances,
     Difference,
     differences,
@@ -45,8 +44,8 @@ _SOURCES = "sources"
 _CONTENT = "the dataset's content has changed"
 _SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 _NAMED = ("lr_scheduler_type", "warmup_steps", "loss_type")
-# The saved random state, data position and step replace these.
-_REPLACED = (SEED, "Session.seed", START_STEP)
+# The saved random state and data position replace these.
+_REPLACED = (SEED, "Session.seed")
 _DATA = ("trainer.train_dataset", "data.dataset")  # a list of samples is compared as data
 _LIMIT = "the limit"
 _TYPED_SEEDS = range(10**6)
@@ -180,7 +179,7 @@ def changes_of(
         growth = limits[0][1] / limits[0][0] if limits[0][0] and limits[0][1] else 1.0
         following = [one for one in (*found, *of_loop) if one.follows_limit(growth)]
         following += [one for one in of_loop if one.equals_limit(*limits[0])]
-    found = [one for one in (*found, *of_loop) if one not in following]
+    found = [one for one in (*found, *of_loop) if one not in following or loads.is_of_load(one)]
 
     folder, output = folder_change(before, now, situation.job_ids)
     if folder is Folder.SAME and situation.repeats_time:
@@ -192,6 +191,7 @@ def changes_of(
     set_again = {one.numbers for one in of_loop} - {None}
     ignored = [one for one in values if _is_ignored(one, situation, is_restored)]
     is_other_model = before.world_size == now.world_size and before.topology != now.topology
+    gone_back, is_set_back = loads.going_back(saved.own_checkpoint, situation)
     return Changes(
         folder=folder,
         limit=limit,
@@ -199,6 +199,9 @@ def changes_of(
         ignored=tuple(
             one for one in ignored if one.name in _REPLACED or one.numbers not in set_again
         ),
+        loads=loads.instructions(values, situation),
+        gone_back=gone_back,
+        is_set_back=is_set_back,
         drift=tuple(drift),
         new_seed=any(one.name == SEED for one in found),
         new_schedule=any(_is_of_schedule(one, now) for one in following),
@@ -239,7 +242,8 @@ def _differences(saved: Record, now: Identity, situation: Situation) -> list[Dif
         of_loop = before.loop.keys() & now.loop.keys()
         found = [one for one in found if one.name.rpartition(": ")[2] not in of_loop]
         found = [one for one in found if one.in_both or not _is_harmless_now(one.name)]
-        found = [one for one in found if not _loads_nothing_new(one)]
+        is_own = situation.loads_output
+        found = [one for one in found if not loads.asks_nothing_new(one, loads_output=is_own)]
         found = [one for one in found if not (one.name in _DATA and DIGEST in (one.after or ""))]
     elif situation.checks:
         names = [name for name in before.settings if name in now.settings]
@@ -255,11 +259,6 @@ def _differences(saved: Record, now: Identity, situation: Situation) -> list[Dif
     if same_size:
         apart.append(Difference("the batch size", before.batch, now.batch))
     return [one for one in apart if one.before and one.after and one.before != one.after] + found
-
-
-def _loads_nothing_new(one: Difference) -> bool:
-    """A trainer may stop loading its own checkpoint, and earlier versions have not recorded it."""
-    return one.name in (START_WEIGHTS, START_STEP) and (one.after == "None" or not one.in_both)
 
 
 def _is_harmless_now(name: str) -> bool:

@@ -8,6 +8,7 @@ its loop begins a step or ends without one.  If that is another one, the script 
 from __future__ import annotations
 
 import math
+import os
 import secrets
 import sys
 import time
@@ -23,6 +24,7 @@ from msgspec.structs import replace
 from ftrain.checkpoint.destination import rank_store, store_holding
 from ftrain.comms.environment import RankEnvironment, TypedCommand
 from ftrain.comms.errors import NewStartError
+from ftrain.comms.files.withheld import withhold_credentials
 from ftrain.comms.protocol.messages import ChoiceReport, StartRequest
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
@@ -128,6 +130,7 @@ def situation_of(environment: RankEnvironment, call: TrainerCall) -> Situation:
         arguments=tuple(sys.argv[1:]),
         program=command_of(environment).program,
         limit_names=call.limit_names if call.name else _SESSION_LIMITS,
+        own_checkpoint=call.own_checkpoint,
         set_up_s=range(now_s - 2 - (time.monotonic_ns() - began_ns) // 10**9, now_s),
     )
 
@@ -227,10 +230,16 @@ class Chooser:
             script_ended=self._outputs.script_ended,
             retrained=bool(history.trained - {record.number}),
             has_output=bool(self._call.name) or record.number in self._outputs.trainers,
+            own_step=self._own_step(record),
+            loads_output=self._loads_output_of(record),
             steps_left=steps_left,
             trains=trains,
             repeats_time=self.histories is not None and self.histories.has_named(self._now.output),
         )
+
+    def _loads_output_of(self, record: Record) -> bool:
+        folders = withhold_credentials(self._call.load_folder), record.identity.output
+        return all(folders) and len(set(map(os.path.realpath, folders))) == 1
 
     def _is_of_this_launch(self, record: Record) -> bool:
         return not is_later_launch(self._environment, record.launch)

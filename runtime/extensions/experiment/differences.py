@@ -27,6 +27,8 @@ EVALUATION_DATA = "the evaluation data"
 # What a trainer is told to load, which it does only if the run has no state.
 START_WEIGHTS = "the pretrained checkpoint"
 START_STEP = "the step of the trainer's checkpoint to load"
+LOAD_FOLDER = "the folder of the trainer's checkpoint to load"
+LOAD_OPTION = "the load option "  # begins a name
 
 _CHARACTERS_MAX = 60  # of a value in a message
 _COMPARED_MAX = 256  # with each other, for a message

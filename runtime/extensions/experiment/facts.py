@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
 
 from ftrain.runtime.extensions.experiment.differences import CALLBACK, Difference, distinct
-from ftrain.runtime.extensions.experiment.records import Identity, Record
+from ftrain.runtime.extensions.experiment.records import Identity, OwnCheckpoint, Record
 
 _NAMES_SHOWN = 2
 
@@ -70,6 +70,7 @@ class Changes:
     limit: Limit = Limit.SAME
     values: tuple[Difference, ...] = ()  # the settings that a user chooses
     ignored: tuple[Difference, ...] = ()  # those of them that the saved state would replace
+    loads: tuple[Difference, ...] = ()  # those that the trainer's own load would act on
     drift: tuple[Difference, ...] = ()  # code, fields that only one side has, generated seeds
     frozen: OtherWeights = field(default_factory=OtherWeights)
     trainable: OtherWeights = field(default_factory=OtherWeights)
@@ -86,6 +87,8 @@ class Changes:
     limits: Difference | None = None  # describes ``limit``
     libraries: str = ""
     gone: str = ""  # output of a finished trainer
+    gone_back: str = ""  # the trainer's own checkpoint is an earlier one than it was
+    is_set_back: bool = False  # and surely on purpose
     uncompared: str = ""  # what may differ without being seen
 
     @property
@@ -97,7 +100,7 @@ class Changes:
 
     def texts(self) -> list[str]:
         """Descriptions of the changes, the most telling ones first."""
-        decisive = {one.numbers or one.name for one in (*self.ignored, *self.meaning)}
+        decisive = {one.numbers or one.name for one in (*self.ignored, *self.loads, *self.meaning)}
         values = sorted(self.values, key=lambda one: (one.numbers or one.name) not in decisive)
         frozen = self.frozen and f"the frozen weights {self.frozen} are other ones"
         is_random = self.new_seed and not self.trainable.loaded
@@ -107,6 +110,7 @@ class Changes:
             and f"the initial weights {self.trainable} are other ones"
         )
         found = (
+            self.gone_back,
             *(self.loop, self.trainer, self.layers, self.model, *distinct(values), self.limits),
             *(frozen, trainable, self.data, self.content, self.output, self.gone),
             *(self.libraries, *distinct(sorted(self.drift, key=lambda one: not one.is_code))),
@@ -131,6 +135,8 @@ class Situation:
     script_ended: bool = False  # the newest launch that has trained has exited with code 0
     retrained: bool = False  # an earlier trainer has just trained, and may have made the weights
     has_output: bool = True  # it is a trainer's, or a Session's whose loop has saved weights
+    own_step: int = 0  # of its saved state
+    loads_output: bool = False  # the trainer is told to resume from that run's output folder
     steps_left: int | None = None  # under this launch's limit; negative if it is beyond that
     trains: bool | None = None  # a Session's loop has found a step to train; None: not yet known
 
@@ -142,6 +148,7 @@ class Situation:
     program: str = ""  # the script and those, as typed and without secrets; "": not known
     limit_names: tuple[str, ...] = ()  # the user's, for ``Identity.limits``
     set_up_s: range = range(0)  # the Unix seconds in which the script may have read the clock
+    own_checkpoint: OwnCheckpoint | None = None  # see ``TrainerCall``
     repeats_time: bool = False  # ftrain has given the script the time that its folder is named for
 
 
@@ -308,6 +315,23 @@ class Facts:
     def other_meaning(self) -> bool:
         """Whether the saved weights would give another model than the one that was trained."""
         return bool(self.changes.meaning) or self.changes.frozen.loaded
+
+    @property
+    def asks_for_load(self) -> bool:
+        """Whether the trainer's own load may be meant to give other state than the run's."""
+        changes, situation = self.changes, self.situation
+        is_named = situation.run == str(self.record.number)
+        is_waived = is_named and (situation.overrides or bool(situation.same_command))
+        if is_waived or situation.restart or situation.joining:
+            return False
+        # An unchanged command may be a requeue that has found a stale copy of the trainer's folder.
+        is_doubtful = bool(changes.gone_back) and situation.same_command is False
+        return bool(changes.loads) or changes.is_set_back or is_doubtful
+
+    @property
+    def follows_load(self) -> bool:
+        """Whether that load is to happen: it is surely meant, or nobody may be there to ask."""
+        return self.asks_for_load and bool(self.changes.is_set_back or self.situation.same_command)
 
     @property
     def is_beyond_limit(self) -> bool:

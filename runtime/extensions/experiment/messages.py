@@ -18,6 +18,7 @@ from ftrain.runtime.extensions.experiment.wording import although, what_differs,
 COMPLETE = "that training is complete, so it would only return that result"
 _ELSEWHERE = "it has another output folder than {run}, which has finished"
 _UNCHECKED = f"launch.disabled_features=[{FINGERPRINTS.key}]"
+_FROM_START = "start a new run from step 0"
 _OVERRIDE = "checkpoint.override_hyperparameters=true"
 _KEYS = {"--new": "launch.run=new", "--continue": "launch.run=continue"}
 
@@ -65,11 +66,15 @@ def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: 
     """Why the launch neither continues a run nor leaves it, and the commands that do either."""
     record = facts.record
     named = f"launch.run={record.number}", _OVERRIDE
+    purpose = _FROM_START
     if facts.other_meaning:
         unchecked = f"'{_UNCHECKED}'" if environment.monitor else _UNCHECKED
         go_on = "\n  To continue that run, undo that change."
         if not facts.changes.model:  # else the saved weights would not even fit
             go_on += _how_to(environment, "continue it with the change, unchecked", unchecked)
+    elif facts.asks_for_load:
+        purpose = "start a new run from what the trainer loads"
+        go_on = _how_to(environment, "continue that run without the load", *named)
     elif facts.has_no_step_for_edit:
         go_on = "\n  To train on, raise the limit."
         go_on += _how_to(environment, "get that run's state all the same", *named)
@@ -79,7 +84,8 @@ def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: 
     # The launcher has named the run directory already.
     where = "" if environment.monitor else f" in {environment.run_dir}"
     differs = f"\n  It differs from {record.name}{where}: {what_differs(facts)}"
-    return with_new_run(environment, f"this launch is refused, because {reason}.{differs}{go_on}")
+    text = f"this launch is refused, because {reason}.{differs}{go_on}"
+    return with_new_run(environment, text, purpose)
 
 
 def does_not_fit(environment: RankEnvironment, error: Exception) -> str:
@@ -88,9 +94,8 @@ def does_not_fit(environment: RankEnvironment, error: Exception) -> str:
     return with_new_run(environment, f"this launch is refused, because {reason}.\n  {error}")
 
 
-def with_new_run(environment: RankEnvironment, text: str) -> str:
+def with_new_run(environment: RankEnvironment, text: str, purpose: str = _FROM_START) -> str:
     """The ``text`` of a refusal, followed by how to start a new run."""
-    purpose = "start a new run from step 0"
     if environment.config.fleet.coordinator:
         return f"{text}\n  To {purpose}, {new_run(environment)}"
     return text + _how_to(environment, purpose, "--new")

@@ -53,7 +53,13 @@ from ftrain.runtime.extensions.experiment.comparison import Comparison
 from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Limit, Situation
 from ftrain.runtime.extensions.experiment.new_values import NewValues
 from ftrain.runtime.extensions.experiment.program import PROGRAM, History, TrainerCall
-from ftrain.runtime.extensions.experiment.records import OTHER_DATA, Identity, PastChange, Record
+from ftrain.runtime.extensions.experiment.records import (
+    OTHER_DATA,
+    Identity,
+    OwnCheckpoint,
+    PastChange,
+    Record,
+)
 from ftrain.runtime.extensions.experiment.rules import (
     FINISHED_OTHERWISE,
     IGNORED,
@@ -188,6 +194,22 @@ class Experiment(Owner):
         """
         if in_step or self._run.step > self._first_step:
             self.record = replace(self.record, ended=True)
+
+    def pause(self) -> None:
+        """The trainer leaves its loop as planned.  Call this before its last step is ended.
+
+        A restart finds ``record.paused`` set, and has to leave too.  A later launch trains on.
+        """
+        self.record = replace(self.record, paused=True)
+
+    @property
+    def is_restart(self) -> bool:
+        """Whether the restored state was saved in this launch."""
+        return self._own is not None and self._situation(self._own).restart
+
+    def saw_own_checkpoint(self, found: OwnCheckpoint | None) -> None:
+        """Record what the trainer would resume from, so that a later launch can compare that."""
+        self.record = replace(self.record, own_checkpoint=found)
 
     def state(self, step: int) -> bytes:
         """See :meth:`Owner.state`."""
@@ -370,6 +392,7 @@ class Experiment(Owner):
     def _continued(self, own: Record) -> Record:
         """``own`` updated for this launch.  The weights stay those that training began with."""
         facts = self.comparison.facts(own.number)
+        own = replace(own, paused=own.paused and self.is_restart)
         # Nothing is trained with this launch's values.
         if self.is_finished and (facts.other_result or facts.changes.limit is Limit.ZERO):
             return own
@@ -640,6 +663,13 @@ class Experiment(Owner):
             text = messages.restored(self.environment, facts, step)
         self._held[:0] = [text] * bool(text)
         self._say_held()
+
+
+def experiment_of(run: RunState) -> Experiment:
+    """The :class:`Experiment` of a Session's state."""
+    owner = run.training.owner
+    assert isinstance(owner, Experiment)
+    return owner
 
 
 def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) -> bool:

@@ -10,7 +10,7 @@ from typing import Any
 from ftrain.comms.monitoring.rank_tables import RECORDER_WORDS
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.comms.protocol.messages import VersionId
-from ftrain.runtime.extensions.experiment.records import Record
+from ftrain.runtime.extensions.experiment.records import OwnCheckpoint, Record
 from ftrain.runtime.step.generation import Generation
 
 # The watchdog must take the next trainer for a process that is starting, and may compile.
@@ -47,6 +47,8 @@ class TrainerCall:
     expects_state: bool | None = None  # what the adapter was told before it set the trainer up
     skips_checkpoint: bool = True  # if so, it has left out one of the framework's
     from_checkpoint: bool = False  # the weights are those of such a checkpoint
+    load_folder: str = ""  # from which it is told to resume, if it does not save there
+    own_checkpoint: OwnCheckpoint | None = None  # that it would resume from; None: not known
 
 
 @dataclass(slots=True)

@@ -77,6 +77,15 @@ class PastChange(msgspec.Struct, frozen=True, kw_only=True):
         return f"the first {steps} had {kinds}" + f" ({self.details})" * bool(self.details)
 
 
+class OwnCheckpoint(msgspec.Struct, frozen=True):
+    """The checkpoint from which a trainer would resume by itself.  A time of 0 is not known."""
+
+    step: int = -1  # -1: it has none
+    written_ns: int = 0  # by the file system's clock
+    chosen_ns: int = 0  # when it became the one to resume from
+    has_tracker: bool = False  # a file names it; otherwise it is the folder's newest
+
+
 class Record(msgspec.Struct, frozen=True, kw_only=True):
     """A trainer's steps ``first_step`` to ``last_step`` of the run.
 
@@ -91,6 +100,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     first_step: int = 0
     last_step: int = -1  # -1: it may go on
     ended: bool = False  # this is its final state
+    paused: bool = False  # it has left its loop as planned, and trains no more in this launch
+    own_checkpoint: OwnCheckpoint | None = None  # as rank 0 has seen it last
     returned: bool = False  # its call has returned, if only after a pause or beyond this state
     checkpoint: tuple[int, int] | None = None  # fence and step of its state, once another follows
     # The saved values that it has trained on with, where the configuration has other ones.

@@ -29,6 +29,8 @@ FINISHED_OTHERWISE = "it differs from {run}, which has finished"
 UNCLEAR = "it may be either the same experiment or another one"
 IGNORED = "continuing would ignore a new value"
 LACKS_OUTPUT = "{run} has finished, but no longer has its result"
+OTHER_LOAD = "it tells the trainer to load other state than that of {run}"
+IGNORED_LOAD = "continuing would ignore what the trainer is told to load"
 NO_STEP = "its limit leaves no step to train"
 OTHER_MEANING = "it changes the model that the saved weights belong to"
 
@@ -113,6 +115,22 @@ RULES = (
         unfinished=REFUSED,
         finished=REFUSED,
         reason=OTHER_MEANING,
+    ),
+    Rule(
+        "Has a checkpoint of Megatron or torchtitan that was [set back](#a-trainers-own-load), or "
+        "new options for their load in an unchanged command. This holds with `--continue` too",
+        lambda f: f.follows_load,
+        unfinished=OTHER,
+        finished=OTHER,
+        reason=OTHER_LOAD,
+    ),
+    Rule(
+        "Has a changed command, and new options for that load or a checkpoint that may have been "
+        "set back. This holds with `--continue` too",
+        lambda f: f.asks_for_load,
+        unfinished=REFUSED,
+        finished=REFUSED,
+        reason=IGNORED_LOAD,
     ),
     Rule(
         "Has another output folder, and initial weights that may be either loaded or random",

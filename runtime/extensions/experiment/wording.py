@@ -99,7 +99,7 @@ def _arguments(facts: Facts) -> list[ArgumentChange]:
         is_generated = is_same_text([*map(reveal, one.before)], [*map(reveal, one.after)])
         return not (is_generated or any(map(is_harmless, one.setting.split("."))))
 
-    decisive = (*changes.ignored, *changes.meaning)
+    decisive = (*changes.ignored, *changes.loads, *changes.meaning)
     found = filter(may_matter, argument_changes(before, after))
     return sorted(found, key=lambda one: not any(_repeats(other, one) for other in decisive))
 

@@ -9,6 +9,7 @@ For an export, ``runtime/integrations/interop/parts.py`` joins the parts that th
 - ``fp8.py``: checks the FP8 parameters that a restore casts from the master weights.
 - ``support.py``: the settings that can't be saved.
 - ``objects.py``: gives Megatron's RNG tracker and scheduler a ``state_dict``.
+- ``tracker.py``: reads which of its own checkpoints Megatron would resume from.
 - ``loop.py``: drives a Session's steps from either trainer's loop.
 - ``pretrain.py``, ``bridge.py``: its hooks in Megatron-LM and in Megatron-Bridge.
 """

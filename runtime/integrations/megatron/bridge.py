@@ -146,12 +146,16 @@ class BridgeAdapter(LoopAdapter):
     def _skipped_result(self) -> tuple[Any, ...]:
         return {}, 1, False, False, 0, None, None, None
 
-    def _wait_for_saves(self) -> None:
-        self._manager.finalize_async_saves(state=self._state, blocking=True)
+    def _wait_for_saves(self, *, terminate: bool = False) -> None:
+        self._manager.finalize_async_saves(state=self._state, blocking=True, terminate=terminate)
+
+    def _announce_end(self, context: Any) -> None:
+        self._callbacks.fire("on_train_end", context)
 
     def _save_now(self) -> None:
         # With an interval of 0, Bridge writes no final checkpoint.
-        if self._stop is None and self._config.checkpoint.save_interval == 0:
+        exits = self._stop is not None or self._experiment.record.paused
+        if not exits and self._config.checkpoint.save_interval == 0:
             return
         self._trainer.save_checkpoint_and_time(
             self._state,

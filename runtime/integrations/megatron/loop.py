@@ -6,12 +6,13 @@ and the checkpoint that follow its update.  The loaders continue from the consum
 
 from __future__ import annotations
 
+import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
@@ -25,15 +26,28 @@ from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.notices import notice
 from ftrain.runtime.base.own_steps import own_step
 from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.extensions.experiment.ownership import Experiment, experiment_of
 from ftrain.runtime.extensions.experiment.place import output_of
-from ftrain.runtime.integrations import trainer_settings, trainer_work
+from ftrain.runtime.integrations import own_load, trainer_work
 from ftrain.runtime.integrations.interface import Attachment
-from ftrain.runtime.integrations.pauses import small_parts
+from ftrain.runtime.integrations.megatron.tracker import tracked
+from ftrain.runtime.integrations.pauses import end_training, small_parts
 from ftrain.runtime.session import driven
 from ftrain.runtime.step.lifecycle import StepLifecycle
+from ftrain.runtime.step.status import Stage
 from ftrain.snapshot.protocol.schedule import crossed
 
 Call = Callable[..., Any]
+
+# The settings that change what the load restores, and their defaults.  The scheduler's are not
+# among them, because a restore follows those (``objects.py``).
+_LOAD_OPTIONS = {
+    "finetune": False,
+    "load_optim": True,
+    "load_rng": True,
+    "load_main_params_from_ckpt": False,
+    "override_ckpt_iteration": None,
+}
 
 
 class LoopAdapter(ABC):
@@ -49,6 +63,7 @@ class LoopAdapter(ABC):
     _callbacks: Any  # the trainer's manager of them
     _loop: _LoopState
     _lifecycle: StepLifecycle
+    _experiment: Experiment
 
     def __init__(self, attachment: Attachment) -> None:
         self._attachment = attachment
@@ -88,8 +103,16 @@ class LoopAdapter(ABC):
         """Write the trainer's own checkpoint."""
 
     @abstractmethod
-    def _wait_for_saves(self) -> None:
-        """Complete the trainer's asynchronous checkpoints."""
+    def _wait_for_saves(self, *, terminate: bool = False) -> None:
+        """Complete the trainer's asynchronous checkpoints, and ``terminate`` their writer."""
+
+    @abstractmethod
+    def _announce_end(self, context: Any) -> None:
+        """Call the callbacks for the end of training."""
+
+    def _exits_before_next_step(self) -> bool:
+        """Whether the loop will exit at its top, after ``checkpoint_and_decide_exit`` has not."""
+        return False
 
     def _resume(self, train_state: Any) -> None:
         """After a restore: set what else the trainer's own load would have set."""
@@ -111,7 +134,19 @@ class LoopAdapter(ABC):
         call.rewrites_output = True  # see _train()
         # Read now, because the set-up changes `finetune`.
         self._base = saving.pretrained_checkpoint or (saving.load if saving.finetune else None)
-        trainer_settings.describe_start(call, self._base, saving.ckpt_step)
+        options = {
+            name: None if (value := getattr(saving, name, default)) == default else value
+            for name, default in _LOAD_OPTIONS.items()
+        }
+        folder = None if self._loads_own_folder else saving.load
+        own_load.describe(
+            call, weights=self._base, step=saving.ckpt_step, options=options, folder=folder
+        )
+
+    @property
+    def _loads_own_folder(self) -> bool:
+        folders = self._config.checkpoint.load, self._config.checkpoint.save
+        return all(folders) and len(set(map(os.path.realpath, folders))) == 1
 
     def _hook_loop(self, patches: Patches) -> None:
         patches.wrap(self._trainer, "train_step", self._train_step)
@@ -135,6 +170,9 @@ class LoopAdapter(ABC):
         has_peft = getattr(self._config, "peft", None) is not None
         lacks_base = self._base and not has_peft and self._attachment.will_resume()
         self._attachment.driver.call.from_checkpoint = bool(self._iteration or lacks_base)
+        saving = self._config.checkpoint
+        if self._is_first_rank and (self._loads_own_folder or not saving.load):
+            self._attachment.driver.call.own_checkpoint = tracked(saving.load)
         session = self._attachment.session(
             model=model,
             optimizer=optimizer,
@@ -148,6 +186,9 @@ class LoopAdapter(ABC):
         self._callbacks.register("on_train_start", self._start)
         self._callbacks.register("on_train_end", self._finish)
         self._lifecycle = lifecycle = driven(session)
+        self._experiment = experiment_of(lifecycle.run)
+        if not self._experiment.is_restart:
+            self._read_tracker()
         lifecycle.skips.batches_of = lambda step: self._batches
         ends_late = self._may_end_late()
         lifecycle.loop.configure(enters_skips=True, may_end_late=lambda: ends_late)
@@ -155,15 +196,22 @@ class LoopAdapter(ABC):
             lifecycle.start_counting_at(self._iteration)
         else:
             self._resume(train_state)
-            folder = self._config.checkpoint.save
-            if folder and not self._attachment.driver.environment.rank:
-                self._check_own_checkpoints(folder)
+            if saving.save and self._is_first_rank:
+                self._check_own_checkpoints(saving.save)
+
+    @property
+    def _is_first_rank(self) -> bool:
+        """That rank writes Megatron's tracker, and chooses the state for all."""
+        return self._attachment.driver.environment.rank == 0
+
+    def _read_tracker(self) -> None:
+        if self._is_first_rank:
+            self._experiment.saw_own_checkpoint(tracked(self._config.checkpoint.save))
 
     def _check_own_checkpoints(self, folder: str) -> None:
         """After a restore: warn if Megatron's newest checkpoint is a later one, or incomplete."""
-        saved = 0
-        with suppress(OSError, ValueError):
-            saved = int(Path(self._checkpoints.get_checkpoint_tracker_filename(folder)).read_text())
+        newest = tracked(folder)
+        saved = max(0, newest.step) if newest else 0
         # A new launch may follow training without ftrain.  A restart only repeats its own steps.
         if saved > self._iteration and not self._attachment.driver.environment.restart_count:
             notice(
@@ -190,12 +238,22 @@ class LoopAdapter(ABC):
             self._save_unless_saved()
         return result
 
-    def _start(self, _: Any) -> None:
+    def _start(self, context: Any) -> None:
         if not self._is_open:
             return
         self._loop.loop_started(self._lifecycle.run.training.device)
         self._batches = self._batches_in_step()
+        if self._experiment.record.paused:
+            self._exit_again(context)
         self._lifecycle.begin_step(lambda: None)
+
+    def _exit_again(self, context: Any) -> NoReturn:
+        """A failure has followed a planned exit.  The trainer would decide only after a step."""
+        self._lifecycle.start()
+        self._save_unless_saved()  # the failure may have interrupted that
+        self._wait_for_saves(terminate=True)
+        self._announce_end(context)
+        raise SystemExit(0)
 
     # ---- steps
 
@@ -244,13 +302,18 @@ class LoopAdapter(ABC):
 
     def _save(self, original: Call, *arguments: Any, **named: Any) -> Any:
         self._lifecycle.guard.check_state()
-        return trainer_work.save(self._lifecycle, partial(original, *arguments, **named))
+        result = trainer_work.save(self._lifecycle, partial(original, *arguments, **named))
+        self._read_tracker()
+        return result
 
     def _end_iteration(self, original: Call, *arguments: Any, **named: Any) -> bool:
         """Whether the trainer is to exit."""
         exits, lifecycle = original(*arguments, **named), self._lifecycle
         self._after_update.close()  # hangs are detected again
         trainer_work.prepare_for(lifecycle, _next_step(self._config, self._iteration + 1))
+        if exits or self._exits_before_next_step():
+            self._experiment.pause()
+            lifecycle.generation.backend.request_snapshot()  # the exit may take long
         lifecycle.end_step()
         if exits:
             return True
@@ -271,7 +334,11 @@ class LoopAdapter(ABC):
         self._after_update.close()
         self._count_skipped()
         lifecycle.abandon_step()
-        lifecycle.finish(paused=not lifecycle.run.finished)
+        paused = not lifecycle.run.finished
+        if self._experiment.record.paused and lifecycle.stage is Stage.BETWEEN_STEPS:
+            end_training(lifecycle, paused=paused)
+        else:  # also after a stop, or a rejected step that a restart is to repeat
+            lifecycle.finish(paused=paused)
 
     def _save_unless_saved(self) -> None:
         folder, checkpoints = self._config.checkpoint.save, self._checkpoints

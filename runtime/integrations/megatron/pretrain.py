@@ -23,6 +23,7 @@ class PretrainAdapter(LoopAdapter):
         super().__init__(attachment)
         self._trainer = importlib.import_module("megatron.training.training")
         self._checkpoints = importlib.import_module("megatron.training.checkpointing")
+        self._exits_for_batch_size = True
 
     def __call__(self, pretrain: Call, /, *arguments: Any, **named: Any) -> Any:
         """Call ``pretrain`` with the hooks in place."""
@@ -48,6 +49,7 @@ class PretrainAdapter(LoopAdapter):
                 "--inprocess-restart", "leave it out, since ftrain restarts the ranks"
             )
         self._check_data(has_hook=given.get("next_train_iterator") is not None)
+        self._exits_for_batch_size = not given.get("suppress_microbatch_rampup_handling")
         self._callbacks = given["callbacks"] = megatron.normalize_callbacks(given.get("callbacks"))
         with Patches() as patches:
             if self._attachment.will_resume():
@@ -114,8 +116,23 @@ class PretrainAdapter(LoopAdapter):
     def _skipped_result(self) -> tuple[Any, ...]:
         return {}, 1, False, False, 0, None, None, 0, None, self._batches
 
-    def _wait_for_saves(self) -> None:
-        self._trainer.maybe_finalize_async_save(blocking=True)
+    def _exits_before_next_step(self) -> bool:
+        megatron, config = self._trainer, self._config
+        if not (config.train.step_batch_size_schedule and config.checkpoint.save):
+            return False
+        # The loop begins with the same two calls, and compares with its own copies of the sizes.
+        before = megatron.get_num_microbatches(), megatron.get_current_global_batch_size()
+        samples = megatron.get_train_state().consumed_train_samples
+        megatron.update_num_microbatches(samples, consistency_check=False, verbose=True)
+        is_last = self._iteration >= config.train.train_iters
+        changes = megatron.is_batch_size_transition(*before, True)
+        return bool(changes) and self._exits_for_batch_size and not is_last
+
+    def _wait_for_saves(self, *, terminate: bool = False) -> None:
+        self._trainer.maybe_finalize_async_save(blocking=True, terminate=terminate)
+
+    def _announce_end(self, context: Any) -> None:
+        self._callbacks.trigger("on_train_end")
 
     def _save_now(self) -> None:
         context = self._callbacks.callback_context

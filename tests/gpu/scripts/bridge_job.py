@@ -20,7 +20,7 @@ from megatron.bridge.training.finetune import finetune
 from megatron.bridge.training.gpt_step import forward_step
 from megatron.bridge.training.mixed_precision import bf16_mixed
 from megatron.bridge.training.pretrain import pretrain
-from megatron_steps import Tokens, is_nan, wait_if_asked
+from megatron_steps import Tokens, dying_at_exit, is_nan, wait_if_asked
 
 LENGTH, VOCABULARY = 8, 32
 
@@ -115,4 +115,6 @@ def change(config, assignment):
 config = configuration()
 for assignment in sys.argv[2:]:
     change(config, assignment)
-{"pretrain": pretrain, "finetune": finetune}[sys.argv[1]](config, step, callbacks=[Steps()])
+function = {"pretrain": pretrain, "finetune": finetune}[sys.argv[1]]
+with dying_at_exit():
+    function(config, step, callbacks=[Steps()])

@@ -21,7 +21,7 @@ from megatron.training.arguments import parse_and_validate_args
 from megatron.training.callbacks import Callback
 from megatron.training.global_vars import set_run_config
 from megatron.training.losses import build_loss_func
-from megatron_steps import Tokens, is_nan, wait_if_asked
+from megatron_steps import Tokens, dying_at_exit, is_nan, wait_if_asked
 
 
 def datasets(samples, vp_stage=None):
@@ -79,10 +79,11 @@ datasets.is_distributed = True
 args = parse_and_validate_args()
 config = pretrain_cfg_container_from_args(args, gpt_config_from_args(args))
 set_run_config(config)
-pretrain(
-    config,
-    datasets,
-    ModelType.encoder_or_decoder,
-    forward_step,
-    callbacks=[Waiting(), StageGenerators(), Counting()],
-)
+with dying_at_exit():
+    pretrain(
+        config,
+        datasets,
+        ModelType.encoder_or_decoder,
+        forward_step,
+        callbacks=[Waiting(), StageGenerators(), Counting()],
+    )

@@ -2,7 +2,9 @@
 
 import json
 import os
+import signal
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import torch
@@ -39,3 +41,15 @@ def wait_if_asked(step):
         Path(f"{request}-{os.environ['RANK']}").write_text(json.dumps(pids))
     while request.exists():
         time.sleep(0.02)
+
+
+@contextmanager
+def dying_at_exit():
+    """If the file ``die-at-exit`` exists, rank 0 dies once when the trainer has exited."""
+    try:
+        yield
+    except SystemExit:
+        if os.environ["RANK"] == "0" and (request := Path("die-at-exit")).exists():
+            request.unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
+        raise

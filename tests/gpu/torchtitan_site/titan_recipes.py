@@ -1,6 +1,8 @@
 """torchtitan recipes for tiny Qwen3 models. The data and tokenizer are in the folder."""
 
 import gc
+import os
+import signal
 import time
 from dataclasses import replace
 from importlib import metadata
@@ -168,4 +170,27 @@ def cuda_graphs_longer():
 def offloaded_moments():
     config = _recipe(experts=0)
     config.optim.optimizer.optimizers[-1].moment_cpu_offload_fraction = 0.5
+    return config
+
+
+def until_asked():
+    """It leaves its loop after step 4 if a file asks for that, and then dies on its way out."""
+    should_continue, close = Trainer.should_continue_training, Trainer.close
+
+    def unless_asked(self):
+        if self.engine.state_dict()["step"] == 4 and Path("leave").exists():
+            Path("leave").rename("left")
+            return False
+        return should_continue(self)
+
+    def close_and_die(self):
+        close(self)
+        if Path("left").exists():
+            Path("left").unlink()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    Trainer.should_continue_training, Trainer.close = unless_asked, close_and_die
+    config = _recipe(experts=0)
+    config.checkpointer.interval = 2
+    config.checkpointer.exclude_from_loading = os.environ.get("EXCLUDED", "").split()
     return config

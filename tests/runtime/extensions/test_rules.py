@@ -11,7 +11,12 @@ import pytest
 from ftrain.comms.environment import RankEnvironment, TypedCommand
 from ftrain.runtime.extensions.experiment import messages
 from ftrain.runtime.extensions.experiment.changes import changes_of, is_generated_seed
-from ftrain.runtime.extensions.experiment.differences import START_STEP, START_WEIGHTS
+from ftrain.runtime.extensions.experiment.differences import (
+    LOAD_FOLDER,
+    LOAD_OPTION,
+    START_STEP,
+    START_WEIGHTS,
+)
 from ftrain.runtime.extensions.experiment.facts import (
     Facts,
     Folder,
@@ -27,7 +32,12 @@ from ftrain.runtime.extensions.experiment.new_runs import (
 )
 from ftrain.runtime.extensions.experiment.place import add_outputs, folder_change
 from ftrain.runtime.extensions.experiment.program import TrainerCall
-from ftrain.runtime.extensions.experiment.records import Identity, Record, write_trainers
+from ftrain.runtime.extensions.experiment.records import (
+    Identity,
+    OwnCheckpoint,
+    Record,
+    write_trainers,
+)
 from ftrain.runtime.extensions.experiment.rules import OTHER, OWN, REFUSED, RULES, decide, nearest
 from ftrain.runtime.extensions.experiment.wording import what_differs
 
@@ -44,6 +54,9 @@ SETTINGS = {
     "ParallelLinearAdapter.alpha": "8",
     START_WEIGHTS: "/base/a",
     START_STEP: "4",
+    LOAD_FOLDER: "None",
+    LOAD_OPTION + "load_optim": "None",
+    LOAD_OPTION + "finetune": "True",
 }
 SAVED = Identity(
     trainer="Trainer",
@@ -105,6 +118,8 @@ ELSEWHERE, NEW_JOB = folder("other"), folder("out-4102")
 DATED = {"repeats_time": True}
 RESTART = {"restart": True}
 CONTINUE_NEWEST = {"run": "continue", "is_newest": True}  # else a later trainer may get the edit
+NO_OPTIMIZER = {"set": {LOAD_OPTION + "load_optim": "False"}}
+OTHER_LOAD = {"set": {LOAD_FOLDER: "/work/earlier"}}
 
 CASES = [
     ([], {}, OWN, OWN),
@@ -114,6 +129,18 @@ CASES = [
     ([{"set": {START_STEP: "8"}}], {}, REFUSED, OTHER),
     ([{"set": {START_STEP: "None", START_WEIGHTS: "None"}}], {}, OWN, OWN),
     ([{"set": {START_STEP: None, START_WEIGHTS: None}}], {}, OWN, OWN),
+    ([{"set": {START_WEIGHTS: "/base/b"}}], {"own_checkpoint": OwnCheckpoint()}, REFUSED, OTHER),
+    ([{"set": {START_STEP: "8"}}, HIGHER], {}, REFUSED, OTHER),
+    ([NO_OPTIMIZER], {"same_command": False}, REFUSED, OTHER),
+    ([NO_OPTIMIZER], {"same_command": False, **CONTINUE_NEWEST}, REFUSED, REFUSED),
+    ([NO_OPTIMIZER], {"same_command": True, **CONTINUE_NEWEST}, OTHER, OTHER),  # an edited recipe
+    ([NO_OPTIMIZER], {"same_command": False, "run": "new"}, OTHER, OTHER),
+    ([NO_OPTIMIZER], {"same_command": False, "run": "1", "overrides": True}, OWN, OWN),
+    ([NO_OPTIMIZER], RESTART, OWN, OWN),
+    ([{"set": {LOAD_OPTION + "finetune": "None"}}], {}, OWN, OWN),  # it was for the first launch
+    ([{"set": {LOAD_OPTION + "load_rng": "False"}}], {}, OWN, OWN),  # a release had no record of it
+    ([OTHER_LOAD], {}, REFUSED, OTHER),
+    ([OTHER_LOAD, NEW_JOB], {"loads_output": True, "same_command": True}, OWN, OTHER),
     ([setting(ParallelLinearAdapter__alpha="16")], {}, REFUSED, OTHER),
     # A launch trains with the user's values, or not at all.
     ([RATE], {}, REFUSED, OTHER),

@@ -95,18 +95,22 @@ def plain(tmp_path_factory):
     return folder, torchrun(folder, 2, JOB, "pretrain", *EXPERTS)
 
 
-def test_tensor_and_expert_parallelism_end_as_under_torchrun(plain, tmp_path):
-    folder, printed = plain
+def test_tensor_and_expert_parallelism_end_as_under_torchrun(tmp_path):
+    """A node is lost, and a rank dies after the planned exit, which the restart must keep."""
+    arguments = ["pretrain", *EXPERTS, "train.train_iters=10", "train.exit_interval=8"]
+    printed = torchrun(folder := tmp_path / "plain", 2, JOB, *arguments)
     (tmp_path / "wait-5").touch()
-    with attached(tmp_path, ["pretrain", *EXPERTS], *NODES, kill(2)) as launch:
+    (tmp_path / "die-at-exit").touch()
+    with attached(tmp_path, arguments, *NODES) as launch:
         kill_in(launch, 5, "agent", ranks=2, saved_step=4)
         (tmp_path / "wait-5").unlink()
         finish(launch)
-    assert restores(launch) == [("memory", 0, "exact"), ("parity", 4, "exact")]
+    assert restores(launch) == [("parity", 4, "exact"), ("memory", 8, "unchecked")]
+    assert "the trainer has only paused" in launch.shown
     for step in (4, 8):
         assert own(tmp_path, step) == own(folder, step)
     assert metrics(rank_logs(launch)) == metrics(printed)
-    assert len(metrics(printed)) == 8 + 2 + 2  # with the final validation and test
+    assert len(metrics(printed)) == 8 + 2  # with the validations
     assert logged_losses(tmp_path) == logged_losses(folder)
     assert as_own(exported(tmp_path, "--all")) == own(folder, 8)
     assert "counted 8" in launch.shown

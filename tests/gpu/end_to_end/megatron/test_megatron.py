@@ -177,6 +177,57 @@ def test_tensor_parallelism_is_refused_and_then_starts_from_megatrons_checkpoint
     assert own(tmp_path, 8) == own(tmp_path / "plain", 8)
 
 
+def iterations(text):
+    return [int(one) for one in re.findall(r"iteration +(\d+)/", text)]
+
+
+@pytest.mark.end_to_end
+def test_the_exit_for_another_batch_size_is_kept_through_a_failure(tmp_path):
+    base = " ".join(GPT).replace(" --global-batch-size 4", "").replace("-iters 2", "-samples 2")
+    arguments = ["--train-samples", "14", "--step-batch-size-schedule", "0:1 16:2"]
+    for _ in range(2):
+        printed = torchrun(tmp_path / "plain", 1, PRETRAIN, *base.split(), *arguments)
+    (tmp_path / "die-at-exit").touch()
+    with attached(tmp_path, arguments, base=base.split()) as launch:
+        finish(launch)
+    assert len(launch.events("incident")) == 1
+    assert iterations(rank_logs(launch)) == [1, 2, 3, 4]
+    with attached(tmp_path, arguments, base=base.split()) as launch:
+        finish(launch)
+    last = iterations(printed)[-1]
+    assert own(tmp_path, last) == own(tmp_path / "plain", last)
+
+
+@pytest.mark.end_to_end
+def test_what_the_load_is_told_is_refused_or_followed(tmp_path):
+    """The run is at iteration 4. Megatron has checkpoints of 2 and 4, and is sent back to 2."""
+    arguments = [*SHORT, "--save-interval", "2", "--exit-interval", "4"]
+
+    def launched(*further, flags=(), code=0):
+        with attached(tmp_path, [*arguments, *further], *flags) as launch:
+            assert launch.wait(TIMEOUT_S) == code
+        return launch.shown
+
+    launched()
+    shown = launched("--no-load-optim", flags=["--continue"], code=2)
+    assert "continuing would ignore what the trainer is told to load" in shown
+    assert "--no-load-optim" in shown.partition("It differs from")[2].splitlines()[0]
+
+    shutil.copy(
+        tmp_path / "own/iter_0000002/train_state.pt", tmp_path / "own/latest_train_state.pt"
+    )
+    (tmp_path / "own/latest_checkpointed_iteration.txt").write_text("2")
+    shutil.rmtree(tmp_path / "own/iter_0000004")
+    shutil.copytree(tmp_path / "own", tmp_path / "plain/own")
+    skipping = "--iterations-to-skip", "3"
+    torchrun(tmp_path / "plain", 1, PRETRAIN, *GPT, *arguments, *skipping)
+    shown = launched(*skipping)
+    assert "starts a new run from the trainer's own checkpoint" in shown
+    assert "is kept, unfinished at step 4" in shown
+    assert own(tmp_path, 4) == own(tmp_path / "plain", 4)
+    assert "resumes at step 4" in launched(*skipping)
+
+
 @pytest.fixture(scope="module")
 def cases(tmp_path_factory):
     folder = tmp_path_factory.mktemp("cases")

@@ -207,6 +207,33 @@ def test_a_new_resume_step_is_not_ignored(tmp_path):
 
 
 @pytest.mark.end_to_end
+def test_a_planned_exit_is_kept_and_changes_to_the_load_are_followed(tmp_path, monkeypatch):
+    def launched():
+        with attached(tmp_path, "until_asked", 1) as launch:
+            assert launch.wait(TIMEOUT_S) == 0
+        return launch
+
+    prepare(tmp_path)
+    (tmp_path / "leave").touch()
+    launch = launched()
+    assert len(launch.events("incident")) == 1
+    assert max(map(step_of, metrics(rank_logs(launch)))) == 4
+    assert "the trainer has only paused" in launch.shown
+
+    shutil.rmtree(own_checkpoint(tmp_path, 4))
+    (tmp_path / "leave").touch()
+    shown = launched().shown
+    assert "starts a new run from the trainer's own checkpoint" in shown
+    assert "has gone back to step 2" in shown
+
+    monkeypatch.setenv("EXCLUDED", "dataloader")
+    shutil.copytree(own_checkpoint(tmp_path, 4), own_checkpoint(tmp_path / "plain", 4))
+    torchrun(tmp_path / "plain", "until_asked", 1)
+    assert "the load option exclude_from_loading" in launched().shown
+    assert saved(tmp_path) == saved(tmp_path / "plain")
+
+
+@pytest.mark.end_to_end
 def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monkeypatch):
     """The first launch starts cold and is stopped. The second has the default settings."""
     printed = torchrun(tmp_path / "plain", "cuda_graphs_longer", 1)
