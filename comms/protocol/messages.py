@@ -119,7 +119,8 @@ class ScriptStart(IntEnum):
 class CheckOutcome(StrEnum):
     """How a resumed job compares with the run that it continues."""
 
-    EXACT = "exact"
+    EXACT = "exact"  # a repeated step has agreed
+    RESTORED = "restored"  # the inventory agrees, and no step was compared
     CLOSE = "close"  # they differ by rounding
     DIFFERS = "differs"
     UNCHECKED = "unchecked"
@@ -135,7 +136,7 @@ class RestartCheck:
     epoch: int
     outcome: CheckOutcome
     reason: str  # what was compared; DIFFERS, CHANGED: what is not as before; UNCHECKED: why
-    remedy: str = ""  # EXACT, CLOSE: why later steps may differ all the same
+    remedy: str = ""  # EXACT, RESTORED, CLOSE: why later steps may differ all the same
     same_data: bool | None = None  # None: unknown
     state_compared: bool = False  # and not only batches and losses
     conclusive: bool = False  # it holds even if the other ranks have computed the same state

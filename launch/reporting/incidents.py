@@ -186,11 +186,12 @@ class ResumeRecord:
 
     @property
     def is_plain_restore(self) -> bool:
-        """Whether the state is complete, and the check has neither a result nor a remark."""
+        """Whether the state is complete, and the check has nothing to add to that."""
         check = self.check
         if not self.complete or check is None:
             return False
-        return check.outcome == CheckOutcome.UNCHECKED and not (check.remedy or check.details)
+        is_plain = check.outcome in (CheckOutcome.RESTORED, CheckOutcome.UNCHECKED)
+        return is_plain and not (check.remedy or check.details)
 
     @property
     def line(self) -> str:

@@ -28,6 +28,7 @@ _WRONG_BEFORE = (
 )
 _SEVERITY = (
     CheckOutcome.EXACT,
+    CheckOutcome.RESTORED,
     CheckOutcome.CLOSE,
     CheckOutcome.UNCHECKED,
     CheckOutcome.CHANGED,
@@ -92,11 +93,16 @@ def combined(checks: Collection[RestartCheck]) -> RestartCheck:
 
     A rank without the fingerprint of its state may see only that a batch or a logged loss differs,
     or nothing at all.  That is harmless if every rank with such a fingerprint has the same bits.
+
+    A rank on a new node has only its inventory.  The other ranks' repeated step depends on what it
+    computes, so their agreement makes the job's result exact.
     """
     provisional = any(one.provisional for one in checks)
     of_state = [one for one in checks if one.state_compared]
     if of_state and all(one.outcome == CheckOutcome.EXACT for one in of_state):
         checks = [one for one in checks if one.state_compared or one.conclusive]
+    if any(one.outcome == CheckOutcome.EXACT for one in checks):
+        checks = [one for one in checks if one.outcome != CheckOutcome.RESTORED or one.conclusive]
     worst = max(
         checks,
         key=lambda one: (

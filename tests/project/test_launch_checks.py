@@ -37,6 +37,9 @@ def passes(folder, events, shown="", **expected):
 def test_verdicts(tmp_path):
     assert passes(tmp_path, [incident("exact", 2), incident("unchecked", 0)])
     assert not passes(tmp_path, [incident("unchecked", 2)])
+    assert passes(tmp_path, [incident("restored", 0)])
+    assert not passes(tmp_path, [incident("restored", 2)])
+    assert not passes(tmp_path, [incident("exact", 0)])
     assert not passes(tmp_path, [incident("close", 0)])
     assert not passes(tmp_path, [incident("unchecked", 0)], checks="exact")
     assert not passes(tmp_path, [], checks=["exact"])

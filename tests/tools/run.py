@@ -197,7 +197,7 @@ def resume_problems(run_dir):
         yield f"{len(resumes)} resumes instead of one"
     for resume in resumes:
         print(f"  {resume['text']}")
-        if resume["check"] != "exact":
+        if resume["check"] != "restored":
             yield f"the resume's check says {resume['check']}: {resume['check_reason']}"
 
 

@@ -109,6 +109,6 @@ def progress_bar(title: str, total_bytes: int) -> Iterator[Callable[[int], None]
 def checks_text(outcomes: Mapping[str, int]) -> str:
     """Counts of restart checks by outcome, with the alarming one first and in capitals."""
     names = {"differs": "DIFFERS"} | {
-        key: key for key in ("exact", "close", "changed", "unchecked")
+        key: key for key in ("exact", "restored", "close", "changed", "unchecked")
     }
     return ", ".join(f"{outcomes[key]} {name}" for key, name in names.items() if outcomes.get(key))

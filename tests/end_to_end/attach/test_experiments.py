@@ -161,7 +161,7 @@ def test_folds_end_as_without_ftrain(tmp_path, warm_imports, framework, skips, l
     assert re.search(summary.format(saved, f"{saved - 16} of the last trainer;"), first.shown)
     assert re.search(summary.format(24 - saved, "8;"), second.shown)
     assert "; 8 steps completed by trainer 3;" in ftrain("status", first.run_dir)
-    assert "Check: exact" in second.shown
+    assert "Check: restored" in second.shown
     found = [(one.first_step, one.checkpoint_step, one.finished) for one in status.trainers]
     assert found == [(0, 8, True), (8, 16, True), (16, -1, False)]
     listed = ftrain("checkpoints", "list", first.run_dir)

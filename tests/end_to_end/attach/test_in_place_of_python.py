@@ -142,7 +142,7 @@ def test_a_run_loses_and_gains_the_wrapper(tmp_path, warm_imports):
             (tmp_path / f"stop{step}").touch()
         assert launch(one_rank, code=75) == (ddp, [])
         assert launch(code=75) == (bare, ["unchecked"])
-        assert launch(code=75) == (bare, ["exact"])
+        assert launch(code=75) == (bare, ["restored"])
         assert launch(one_rank, code=75) == (ddp, ["unchecked"])
         launch(code=0)
         assert outcome(tmp_path) == (bare, expected)

@@ -76,7 +76,8 @@ def assert_same_as_without_ftrain(folder, ranks, variants):
 def test_kills_in_an_epoch_in_an_accumulation_and_between_epochs_change_nothing(tmp_path, variants):
     kills = ("--kill", "step12", "epoch1", "step19")
     options = ("--nproc-per-node", "2", JOB, "out", *variants.split(), *kills)
-    shown, incidents = launch(tmp_path, "snapshot.every_steps=8", *options, checks="exact")
+    checks = ["exact", "restored", "exact"]  # the end of an epoch is saved
+    shown, incidents = launch(tmp_path, "snapshot.every_steps=8", *options, checks=checks)
     assert [incident["restore"]["level"] for incident in incidents] == ["memory"] * 3
     assert [incident["restore"]["version"]["step"] for incident in incidents] == [8, 14, 16]
     assert "changed between the start of a step" not in shown

@@ -155,10 +155,14 @@ def test_the_readmes_demo_trains_through_its_sigkill(zip_python: Path, tmp_path:
     print(output := run(ftrain, *launch.split(), cwd=tmp_path))
     check_launch(tmp_path / "ftrain-runs/train", output, Expected())
     sample = re.search(r"^```text\n(.*?)^```", (ROOT / "README.md").read_text(), re.M | re.S)[1]
-    assert demo_lines(output.replace(str(tmp_path), "…/demo")) == demo_lines(sample)
     events = rows(tmp_path / "ftrain-runs/train/events.jsonl")
-    assert [event["version"]["step"] for event in events if event["kind"] == "published"] == [200]
     (incident,) = (event for event in events if event["kind"] == "incident")
+    # Timing sets the snapshots' steps, so the kill may leave no step to repeat.
+    if not incident["steps_recomputed"]:
+        sample = sample.replace("Check: exact", f"Check: restored ({incident['check_reason']})")
+        sample = sample.replace("1 exact", "1 restored")
+    assert demo_lines(output.replace(str(tmp_path), "…/demo")) == demo_lines(sample)
+    assert [event["version"]["step"] for event in events if event["kind"] == "published"] == [200]
     assert "SIGKILL" in incident["text"]
     assert incident["restore"]["level"] == "memory"
     losses = re.findall(r"step \d+: training loss ([\d.]+)", output)

@@ -23,7 +23,7 @@ def test_a_collective_skipped_on_another_node_is_a_desync_and_is_undone(
         tmp_path / "run",
         [*layout, *faults],
         ["--steps", "100", "--hold-at", "99"],
-        checks=["exact"],
+        checks=["restored"],  # the first run of the repeated steps was wrong
     )
     (incident,) = events(tmp_path / "run", "incident")
     assert [(f["rank"], f["kind"]) for f in incident["failures"]] == [(rank, "desync")]

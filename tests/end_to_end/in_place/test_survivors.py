@@ -33,7 +33,7 @@ def test_survivors_stay_through_a_kill_a_hang_a_lost_node_and_a_drain(tmp_path):
         33: {"rank": 0, "kind": "node"},
         39: {"rank": 2, "kind": "raise", "in": "fsdp"},
     }
-    checks = ["exact"] * len(faults)
+    checks = ["restored" if one["kind"] == "drain" else "exact" for one in faults.values()]
     options = {"steps": 42, "compiled": True, "accumulate": 2}
     tokens = "--local-nodes=3", "--spares=1", "detection.hang_s=4"
     disturbances = {"faults": faults, "checks": checks, "extra_cold_s": 600}
@@ -43,7 +43,7 @@ def test_survivors_stay_through_a_kill_a_hang_a_lost_node_and_a_drain(tmp_path):
         assert [one["new_ranks"] for one in found] == [[one["rank"]] for one in faults.values()]
         assert found[2]["steps_recomputed"] == 0
         assert launch.shown.count("Recovered in place from") == len(faults)
-        assert found[2]["check_reason"].endswith("other values are the same")
+        assert found[2]["check_reason"].endswith("values are the same; no step is repeated")
         assert "did not save" not in launch.shown
     assert [len(own) for own in recorded(tmp_path, "set up", 3)] == [3, 3, 3]
     graphs = from_warm_spares(launch, 3)

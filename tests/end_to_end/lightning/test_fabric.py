@@ -60,7 +60,7 @@ def test_fsdp2_with_two_optimizers_skips_an_update_and_survives_a_kill(tmp_path)
         "numerics=skip",
         faults=faults,
         kills=[["batch", 14]],
-        checks=["exact"] * 3,
+        checks=["restored", "restored", "exact"],  # a replay and a skip are not compared
     )
     assert (run / "reached-batch-14").exists()
     assert [action for action, _ in actions(decisions)] == ["replay", "skip"]

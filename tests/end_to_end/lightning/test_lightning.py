@@ -19,6 +19,7 @@ JOB = "lightning_job.py"
 # An epoch has 13 batches, and a step two.
 # These kills go back to the start of an epoch, and to its middle.
 TO_EDGE, TO_MIDDLE = ["batch", 18], ["validation", 1]
+CHECKS = ["exact", "restored"]  # the step that validates begins with a snapshot
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -41,7 +42,7 @@ def test_a_pause_kills_and_a_preemption_change_nothing(tmp_path, reference):
     killed(smaller, JOB, [], ranks=1, arguments={"max_epochs": 2})
     assert sorted(samples(smaller)) == sorted([*range(52)] * 2)
 
-    preempted(run, JOB, [TO_EDGE, TO_MIDDLE], ["batch", 28])
+    preempted(run, JOB, [TO_EDGE, TO_MIDDLE], ["batch", 28], checks=CHECKS)
     assert as_a_user(run, JOB, [], "--attach", unchanged=True) == reference[0]
     assert reference[0][0]["steps"] == 21
     assert most_loads(run) <= 12  # no resume loads the epoch again
@@ -80,6 +81,7 @@ VARIANTS = {
     "FSDP2 and persistent workers": (
         {
             "fsdp2": True,
+            "checks": CHECKS,
             "loader": {"num_workers": 1, "persistent_workers": True},
             "arguments": {"num_sanity_val_steps": 0},
         },
@@ -103,4 +105,5 @@ def test_variant(tmp_path, variant):
 def test_a_new_run_starts_from_lightnings_checkpoint(tmp_path, reference):
     first = str(next(reference[1].rglob("epoch=0-*.ckpt")))
     expected = plain(tmp_path / "plain", JOB, resume=first)
-    assert killed(tmp_path / "resumed", JOB, [TO_EDGE, TO_MIDDLE], resume=first) == expected
+    kills = [TO_EDGE, TO_MIDDLE]
+    assert killed(tmp_path / "resumed", JOB, kills, resume=first, checks=CHECKS) == expected

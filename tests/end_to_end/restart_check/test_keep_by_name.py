@@ -278,7 +278,7 @@ def test_adalora_after_a_kill_and_a_stop(tmp_path, run, kept):
         assert second.wait(200) == (0 if kept else 1)
     (resume,) = second.events("resume")
     if kept:
-        assert (resume["check"], (tmp_path / "digest").read_text()) == ("exact", expected)
+        assert (resume["check"], (tmp_path / "digest").read_text()) == ("restored", expected)
     else:
         assert setting_in(first.shown) == "recovery.keep=[AdaLoraModel.rankallocator]"
         assert resume["check"] == "unchecked"

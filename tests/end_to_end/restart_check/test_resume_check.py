@@ -33,11 +33,12 @@ def results(launch, kind):
 
 
 @pytest.mark.end_to_end
-def test_a_new_launch_is_exact_or_changed_or_names_what_it_lost(tmp_path, capsys):
+def test_a_new_launch_is_restored_or_changed_or_names_what_it_lost(tmp_path, capsys):
     assert results(run(tmp_path, stop_at=4), "resume") == []
-    second = run(tmp_path, stop_at=0)
-    assert [check for check, _ in results(second, "resume")] == ["exact"]
-    assert "resumed. Check: exact (the restored state and " in second.shown
+    second = run(tmp_path, "recovery.check=stop", stop_at=0)
+    assert [check for check, _ in results(second, "resume")] == ["restored"]
+    assert "resumed. Check: restored (the state and " in second.shown
+    assert "restart checks: 1 restored" in second.shown
     edited = run(tmp_path, stop_at=0, weight="0.05")
     assert results(edited, "resume") == [("changed", "weight, the command")]
     assert "NOT EXACT" not in edited.shown

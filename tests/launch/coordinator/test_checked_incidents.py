@@ -69,6 +69,7 @@ def test_it_waits_for_every_node(coordinator, first, second, expected):
         ([], "unchecked"),  # its coordinator has died
         (["exact"], "unchecked"),
         (["exact", "exact"], "exact"),
+        (["restored", "restored"], "restored"),
         (["changed"], "changed"),
         (["exact", "differs"], "differs"),
     ],
@@ -120,13 +121,13 @@ def test_an_interrupted_check_says_so_unless_a_node_has_compared(coordinator, ou
     assert (record.check.outcome, record.check.reason) == (outcome, reason)
 
 
-@pytest.mark.parametrize(("reporting", "outcome"), [([0], "unchecked"), ([0, 1], "exact")])
+@pytest.mark.parametrize(("reporting", "outcome"), [([0], "unchecked"), ([0, 1], "restored")])
 def test_provisional_results_count_only_after_an_interruption(coordinator, reporting, outcome):
     start, published = coordinator
     incidents = start()
     incidents.add(RECORD, [0, 1])
     for node in reporting:
-        one = report(node, "exact", of_state=False)
+        one = report(node, "restored", of_state=False)
         incidents.hear(replace(one, check=replace(one.check, provisional=True)))
     assert published == []
     incidents.flush("another failure came first")

@@ -182,6 +182,8 @@ def test_a_finished_state_is_restored_and_not_resumed():
     event = ResumeRecord(48, 2, check, complete=True).event("a")
     assert (event.text, event.check_reason) == ("step 48: restored.", check.reason)
     assert "Check: unchecked" in ResumeRecord(48, 2, check).line
+    check = RestartCheck(2, CheckOutcome.RESTORED, "the state is the same")
+    assert ResumeRecord(48, 2, check, complete=True).line == "step 48: restored."
 
 
 @pytest.mark.parametrize(

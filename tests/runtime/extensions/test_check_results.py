@@ -27,7 +27,7 @@ def result(severity, steps, incomplete=""):
 @pytest.mark.parametrize(
     ("severity", "outcomes"),
     [
-        ("", "exact exact close unchecked differs"),
+        ("", "restored exact close unchecked differs"),
         ("POSSIBLE", "unchecked exact close unchecked differs"),
         ("UNKNOWN", "unchecked unchecked close unchecked differs"),
         ("CHANGED", "changed exact close changed differs"),
@@ -117,7 +117,7 @@ def test_a_buffer_is_named_before_other_values_and_before_its_effect(severity):
     assert check.remedy.startswith("fill it")
 
 
-def test_an_incomplete_inventory_alone_is_not_exact():
+def test_an_incomplete_inventory_alone_is_unchecked():
     assert result("", None, "too many").outcome == "unchecked"
 
 
@@ -126,6 +126,21 @@ def test_an_incomplete_inventory_alone_is_not_exact():
 )
 def test_other_ranks_same_state_does_not_hide_a_new_nodes_loss(severity, outcome):
     assert combined([result("", "exact"), result(severity, None)]).outcome == outcome
+
+
+@pytest.mark.parametrize(
+    ("other", "outcome"),
+    [
+        (result("", None), "restored"),
+        (result("", "exact"), "exact"),
+        (RestartCheck(1, CheckOutcome.EXACT, "the loss"), "exact"),
+        (result("", "close"), "close"),
+        (result("", None, "too many"), "unchecked"),
+    ],
+)
+def test_beside_a_new_node_only_another_ranks_repeated_step_is_exact(other, outcome):
+    new = result("", None)
+    assert combined([new, other]).outcome == combined([other, new]).outcome == outcome
 
 
 @pytest.mark.parametrize(

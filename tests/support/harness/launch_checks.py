@@ -102,8 +102,9 @@ def verdicts_for(incident, formations, update_steps):
     restore = incident["restore"]
     if not (restore["checks_values"] and incident["progress_known"]):
         return {"unchecked"}
+    possible = {"restored", "unchecked", *["exact"] * (incident["steps_recomputed"] > 0)}
     if restore["version"] and (restore["epoch"] or restore["version"]["epoch"]) not in formations:
-        return {"exact", "changed", "unchecked"}  # of an earlier launch, maybe with other options
+        return {*possible, "changed"}  # of an earlier launch, maybe with other options
     interrupted = any(why in incident["check_reason"] for why in _INTERRUPTED)
     before, after = (_ranks(formations.get(incident[key])) for key in ("epoch", "new_epoch"))
     if before and {size for *_, size in before} != {size for *_, size in after}:
@@ -118,7 +119,7 @@ def verdicts_for(incident, formations, update_steps):
         comparable = _restored_step(formations[incident["epoch"]]) <= _restored_step(incident)
     if comparable and not restore["unchecked"] and not interrupted:
         return {"exact"}
-    return {"exact", "unchecked"}
+    return possible
 
 
 def _repeats_a_resized_step(incident, formations):

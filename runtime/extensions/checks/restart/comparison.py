@@ -77,7 +77,7 @@ class Comparison:
     def step_began(self, now: StepFingerprint) -> RestartCheck | None:
         """The step has its batch."""
         if (first := self._log.step(now.step)) is None:
-            return self.conclude("this rank has no fingerprint of the steps that it repeats")
+            return self.conclude("no earlier run of the next step is recorded")
         if first.skipped != now.skipped:
             return self.conclude(f"step {own_step(now.step)} is skipped in only one of its runs")
         if first.batch and now.batch and self._same_data is not False:

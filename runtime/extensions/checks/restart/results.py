@@ -115,8 +115,9 @@ class ValuesResult:
             return steps
         if incomplete := self.about_left_out or self.incomplete:
             return replace(steps, reason=f"{steps.reason}, and {incomplete}")
-        reason = f"the restored state and {self.count} other values are the same"
-        return replace(steps, outcome=CheckOutcome.EXACT, reason=reason)
+        # An inventory can't see everything, such as an attribute that the first step creates.
+        reason = f"the state and {self.count} other values are the same; {steps.reason}"
+        return replace(steps, outcome=CheckOutcome.RESTORED, reason=reason)
 
     def _alarm(self, steps: RestartCheck, lost: list[Note], doubts: list[Note]) -> RestartCheck:
         """Name the causes, and then their effect on the repeated step if there is room."""

@@ -135,7 +135,7 @@ def test_a_stop_and_an_exit_interval_continue_in_new_launches(plain, tmp_path):
         finish(third)
     assert "resumes at step 7" in third.shown
     assert "is incomplete" not in third.shown
-    assert [one["check"] for one in second.events("resume")] == ["exact", "exact"]
+    assert [one["check"] for one in second.events("resume")] == ["restored", "restored"]
     assert own(tmp_path, 8) == own(folder, 8)
     assert metrics(rank_logs(third)) == metrics(printed)
     assert logged_losses(tmp_path) == logged_losses(folder)

@@ -68,7 +68,7 @@ def test_experts_in_an_interleaved_pipeline_end_as_under_torchrun(experts):
     folder, printed, first, second = experts
     restores = [(one["restore"]["level"], one["check"]) for one in first.events("incident")]
     assert restores == [("memory", "exact"), ("parity", "exact")]
-    assert [one["check"] for one in second.events("resume")] == ["exact"]
+    assert [one["check"] for one in second.events("resume")] == ["restored"]
     for step in (4, 8, 12):
         assert own(folder, step) == own(folder / "plain", step)
     assert metrics(rank_logs(second)) == metrics(printed)

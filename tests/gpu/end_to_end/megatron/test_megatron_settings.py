@@ -75,9 +75,9 @@ def test_kills_a_lost_node_and_a_stop_end_as_under_torchrun(pretrained, tmp_path
         finish(second)
     at_start, after_one_update, (source, _, check) = restores(first)
     assert at_start[:2] == ("memory", 0)  # no step was there to repeat
-    assert after_one_update == ("parity", 1, "exact")
+    assert after_one_update == ("parity", 1, "restored")
     assert (source, check) == ("memory", "exact")
-    assert [one["check"] for one in second.events("resume")] == ["exact"]
+    assert [one["check"] for one in second.events("resume")] == ["restored"]
     assert metrics(rank_logs(second)) == metrics(printed)
     expected = own(tmp_path / "plain", 8)
     assert own(tmp_path, 8) == expected
