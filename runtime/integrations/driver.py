@@ -55,9 +55,9 @@ from ftrain.runtime.state.data.wrapped import WrappedPosition
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.step.accumulation import accumulation_of
-from ftrain.runtime.step.epochs import Rewind
 from ftrain.runtime.step.lifecycle import StepLifecycle
 from ftrain.runtime.step.loop_end import LoopEnd
+from ftrain.runtime.step.rewind import Rewind
 from ftrain.runtime.step.status import Stage
 
 _RESERVED = ("model", "optimizer", "scheduler", "scaler", "trainer")
@@ -281,6 +281,7 @@ class StepDriver:
         if lifecycle.run.random is None or self.saved is None:  # a new run, or imported weights
             self.saved = None
             lifecycle.start_counting_at(step)
+            self.before_start_hooks()
             self.files.rewind(lifecycle, None, self._experiment.record.number)
         else:
             require_same_layout(self.saved.get("group"), self.group)
@@ -290,7 +291,7 @@ class StepDriver:
     def _begin_resume(self) -> None:
         saved, run = self.saved, self.lifecycle.run
         assert saved is not None
-        self._rewind = Rewind(run)
+        self._rewind = Rewind(self.lifecycle)
         self._load(last=False)
         self.files.saved_place = saved.get("place")
         self.best.name = saved.get("best", "")
@@ -300,7 +301,7 @@ class StepDriver:
             self.saved = saved = {**saved, "ended": {**ended, "limits": None, "before": None}}
             if before := ended.get("before"):
                 self._undo_epoch_end(saved, before)
-            self._rewind = Rewind(run)  # it holds a copy of self.saved
+            self._rewind = Rewind(self.lifecycle)  # it holds a copy of self.saved
 
     def _continues(self, saved: dict[str, Any]) -> bool:
         if saved["ended"]["limits"] != self.limits:
@@ -430,11 +431,7 @@ class StepDriver:
         seeding = self.lifecycle.run.seeding
         # A hook may have seeded the ranks, which the rewind undoes.
         seeding.observe(self.lifecycle.skips.source())
-        if not rewind.undo():
-            self.lifecycle.warn(
-                "a hook at the start of training or of an epoch wrote to parameters or optimizer "
-                "state, and has run again after the restore, so the resumed run may differ"
-            )
+        rewind.undo()
         self._load(last=True)
         self._find_checkpoints()
         assert self.saved is not None
@@ -546,10 +543,17 @@ class StepDriver:
 
     # ---- steps
 
+    def before_start_hooks(self) -> None:
+        """The framework is about to call its hooks for the start of training or of an epoch."""
+        if self.saved is None:
+            self.lifecycle.run.start_code.begin()
+
     def next_batch(self) -> Any:
         """The framework's next batch.  After an optimizer step, the next step begins here."""
         lifecycle, position = self.lifecycle, self.position
         assert position is not None
+        if lifecycle.run.start_code.is_running:
+            lifecycle.run.start_code.end()
         try:
             if lifecycle.stage is Stage.IN_STEP and not self._step_done:
                 self._proceed()

@@ -263,6 +263,7 @@ class HuggingFaceAdapter:
             driver.resume()
             trainer.control.should_training_stop = True
             return
+        driver.before_start_hooks()
         if driver.saved is not None:
             loader = self._load_position(loader)
             done = self._batches_done()

@@ -105,6 +105,7 @@ class LightningAdapter:
             signals = trainer._signal_connector
             patches.wrap(signals, "register_signal_handlers", self._register_signal_handlers)
             patches.wrap(loop, "run", self._run)
+            patches.wrap(loop, "on_advance_start", self._on_epoch_start)
             patches.wrap(loop, "on_advance_end", self._on_epoch_end)
             patches.wrap(loop, "on_run_start", self._on_run_start)
             patches.wrap(loop, "on_run_end", self._on_run_end)
@@ -281,6 +282,10 @@ class LightningAdapter:
     def _interrupts_epoch(self) -> bool:
         epoch_loop = self._trainer.fit_loop.epoch_loop
         return self._stops_early() and not epoch_loop._num_ready_batches_reached()
+
+    def _on_epoch_start(self, on_advance_start: _Call) -> None:
+        self._driver.before_start_hooks()
+        on_advance_start()
 
     def _on_epoch_end(self, on_advance_end: _Call) -> None:
         if self._interrupts_epoch():

@@ -13,6 +13,7 @@ The state as a whole:
 - ``training_state.py``: reads the state from the live objects, and writes it back.
 - ``stages.py``: ``ModelStage``, the interface to a model that is split into pipeline stages.
 - ``imported.py``: starts a run from weights that ``ftrain checkpoints import`` has converted.
+- ``start_code.py``: whether the code at the start of an epoch has ever written to the weights.
 - ``long_work.py``: foresees long work, such as an evaluation, that a stop could not wait for.
 
 Its parts:

@@ -48,6 +48,8 @@ from ftrain.runtime.state.random_state import (
 )
 from ftrain.runtime.state.resize import history
 from ftrain.runtime.state.seeding import regrouping
+from ftrain.runtime.state.start_code import STATE_KEY as START_CODE
+from ftrain.runtime.state.start_code import StartCode
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.user.user_state import ValueCheck
@@ -131,6 +133,7 @@ class RunState:
         self.restored_overflows: Mapping[str, Any] = {}
         self.restored_inventory: dict[str, Any] | None = None
         self.long_work = LongWork()
+        self.start_code = StartCode(training)
         self.unsaved_optimizer = ""
         self.unsaved_names: list[str] = []
         self.reset_names: list[str] = []
@@ -315,6 +318,8 @@ class RunState:
         long_work = self.long_work.state()
         if long_work:
             small["long_work"] = long_work
+        if self.start_code.is_watched and self.start_code.leaves_weights():
+            small[START_CODE] = True
         if quick:
             return tensors, LateTree.take(small)
         encoded: SmallState
@@ -403,6 +408,7 @@ class RunState:
         self.restored_left = small.get("left")
         self.best_step = small.get(BEST_KEY)
         self.long_work.load(small.get("long_work", {}))
+        self.start_code.load(small)
         self.restored_spikes = small.get("spikes", {})
         self.restored_overflows = small.get(overflows.STATE_KEY, {})
         self._load_position(small)
@@ -510,6 +516,8 @@ class RunState:
                 loaded only if all groups must be at the same position.
         """
         small = decode_tree(encoded, self.training.device)
+        self.training.source = None
+        self.start_code.load(small)
         for name, value in self.training.objects.items():
             # A sampler or dataset that is registered as an object keeps this group's position.
             if self.data.keeps_own(value):

@@ -36,6 +36,7 @@ from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.base.notices import show_once
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.loading.owner import Owner
+from ftrain.runtime.state.loading.source import RestoreSource
 from ftrain.runtime.state.models.description import describe
 from ftrain.runtime.state.models.inner_tensors import InnerTensors
 from ftrain.runtime.state.models.modules import Modules, current_name, plain_name, same, values_in
@@ -164,6 +165,7 @@ class TrainingState:
         self._unsaved: tuple[str, ...] = ()  # prefixes of tensors that the loaded state lacks
         self._attached: dict[str, tuple[Sequence[StateTensor], str]] = {}
         self._also_trained: set[int] = set()  # see add_trained()
+        self.source: RestoreSource | None = None  # of the newest restore, until a step begins
         self.rank = rank
         self.world_size = world_size
         self.adopted_topology = ""  # set if a restore has switched to the layout of an older run
@@ -452,6 +454,7 @@ class TrainingState:
             self._unreleased = False
             self._extraction.release(everything=True)
         self.trainable.step_began()
+        self.source = None
 
     def small(self, layout: StateLayout) -> dict[str, Any]:
         """Build and return the small tree: buffers, hyperparameters, state dicts and so on.
@@ -517,6 +520,10 @@ class TrainingState:
     def nested_tensors(self) -> dict[str, torch.Tensor]:
         """The live tensors that the newest small tree refers to, by name."""
         return self._extraction.held
+
+    def nested_parts(self) -> list[StateTensor]:
+        """The plain tensors of which :meth:`nested_tensors` consist, as a snapshot has them."""
+        return self._extraction.tensors
 
     def prevent_updates(self, patches: Patches, on_update: Callable[[], None]) -> None:
         """Do nothing.  A subclass keeps its framework from updating the model in a skipped step.
@@ -746,6 +753,7 @@ class TrainingState:
 
         Raises :class:`StateError` if the saved state does not fit the registered objects.
         """
+        self.source = None
         skeleton = decode_tree(small["layout"])
         self.comparisons, unequal = small.get("replicas", (0, 0))
         self.set_unequal(Unequal(unequal))
@@ -773,11 +781,7 @@ class TrainingState:
         for name, optimizer in optimizers.items():
             before = dict(kept_by(optimizer))
             self._load_optimizer(name, optimizer, skeleton[name], small["groups"][name])
-            for parameter in [p for group in optimizer.param_groups for p in group["params"]]:
-                if numbers := small["numbers"].get(f"{name}/{self._names[id(parameter)]}"):
-                    numbers = _moved(numbers, parameter.device)
-                    values = nested.insert_state(numbers, before.get(parameter), parameter)
-                    kept_by(optimizer)[parameter].update(values)
+            self._load_numbers(name, small["numbers"], before, nested)
         self.gradients.load(small.get(GRADIENTS, {}), self.named_parameters(), nested)
         # Version 0.1.0 did not find the scaler behind every framework's optimizer.
         if missing := set(self.objects) - set(small["objects"]) - {"scaler"}:
@@ -886,6 +890,34 @@ class TrainingState:
                     value.load_state_dict(insertion.insert(saved, live))
         self._entries = insertion.insert(small["state_dict"])
         self.finish_load()
+
+    def reset_optimizers(
+        self, small: Mapping[str, Any], nested: Mapping[str, torch.Tensor]
+    ) -> None:
+        """Give the optimizers' state the entries that it had in this process's tree ``small``.
+
+        Tensors that the script has removed since come back as zeros, for the caller to fill.
+        ``nested`` is as for :meth:`reload_small`.
+        """
+        layout, insertion = self.layout(), self.insertion(nested)
+        if layout.skeleton == small["layout"] and not (layout.numbers or small["numbers"]):
+            return
+        for name, saved in decode_tree(small["layout"]).items():
+            optimizer = self._optimizers[name]
+            kept = kept_by(optimizer)
+            before = {parameter: dict(values) for parameter, values in kept.items()}
+            for parameter in [p for group in optimizer.param_groups for p in group["params"]]:
+                places = saved["state"].get(self._names[id(parameter)])
+                if places is None or not (places or kept.get(parameter)):
+                    continue
+                values = kept.setdefault(parameter, {})
+                found = {str(key): (key, value) for key, value in values.items()}
+                values.clear()
+                for text, place in places.items():
+                    key, value = found.get(text, (text, None))
+                    fits = _is_direct(value, parameter) and _placeholder(value, parameter) == place
+                    values[key] = value if fits else _materialise(place, parameter).zero_()
+            self._load_numbers(name, small["numbers"], before, insertion)
 
     # ---- how parameters are stored; a framework's may be stored another way
 
@@ -1071,6 +1103,17 @@ class TrainingState:
                     kept[parameter] = {
                         key: _materialise(place, parameter) for key, place in places.items()
                     }
+
+    def _load_numbers(
+        self, name: str, saved: Mapping[str, Any], before: Mapping[Any, Any], nested: Insertion
+    ) -> None:
+        """Load the state that the layout does not list, into the memory of the state ``before``."""
+        optimizer = self._optimizers[name]
+        for parameter in [p for group in optimizer.param_groups for p in group["params"]]:
+            if numbers := saved.get(f"{name}/{self._names[id(parameter)]}"):
+                numbers = _moved(numbers, parameter.device)
+                values = nested.insert_state(numbers, before.get(parameter), parameter)
+                kept_by(optimizer)[parameter].update(values)
 
     def _refuse_new_parameters(self, name: str, saved_groups: Sequence[Sequence[str]]) -> None:
         """Raise RestoreLimitError if training has created a parameter of the optimizer ``name``."""

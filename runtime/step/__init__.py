@@ -32,6 +32,7 @@ One generation:
 The script's loop:
 
 - ``shared_steps.py``, ``epochs.py``: what ``Session.steps()`` and ``Session.epochs()`` return.
+- ``rewind.py``: undoes an epoch's first lines or a trainer's start hooks when they run again.
 - ``accumulation.py``: gives each step its batches when the global batch is constant.
 - ``loop_end.py``: saves a loop that the script leaves.
 - ``loop_marks.py``: has a resumed run leave the loop at the same step.

@@ -3,7 +3,7 @@
 Snapshots are taken after steps only.  A resumed run re-enters the epoch of its snapshot, even if
 no batch of it is left, so the code after the inner loop runs on the state it had the first time.
 The code before the inner loop runs a second time: it gets the random numbers of the first time,
-and what it does to the saved state is undone.
+and what it does to the saved state is undone (``rewind.py``).
 
 The end of an epoch gets a snapshot, unless the code after it is known to be short and harmless.
 """
@@ -13,19 +13,16 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from typing import Any
 
-from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.script.loop import LoopExits, Place, loop_head
-from ftrain.runtime.script.put_back import remember
 from ftrain.runtime.state.random_state import random_state, set_random_state
-from ftrain.runtime.state.run_state import RunState, write_counts
-from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.run_state import write_counts
 from ftrain.runtime.step.lifecycle import StepLifecycle, no_batch
 from ftrain.runtime.step.loop_end import LoopEnd
 from ftrain.runtime.step.loop_marks import Mark
+from ftrain.runtime.step.rewind import Rewind
 from ftrain.runtime.step.status import Stage
 
 _BETWEEN_EPOCHS = "ftrain: between epochs"  # as a name of long work
@@ -134,7 +131,9 @@ class EpochLoop:
         run = self._run
         self._first_step = run.step
         if run.epoch_random is not None or run.data.index:
-            self._rewind = Rewind(run)
+            self._rewind = Rewind(self._lifecycle)
+        else:
+            run.start_code.begin()
         if run.epoch_random is None:
             run.epoch_random = random_state()
         set_random_state(run.epoch_random)
@@ -148,35 +147,7 @@ class EpochLoop:
 
     def _undo_second_run(self) -> None:
         rewind, self._rewind = self._rewind, None
-        if rewind is not None and not rewind.undo():
-            self._lifecycle.warn(
-                "the code at the start of the epoch wrote to parameters or optimizer state, and "
-                "has now run twice for this epoch, so the resumed run may differ: put it under "
-                "`if session.batch_index == 0:`"
-            )
-
-
-class Rewind:
-    """The restored state, kept while start-up code that it already reflects runs a second time."""
-
-    def __init__(self, run: RunState) -> None:
-        self._training = training = run.training
-        self._encoded = encode_tree([training.small(training.layout()), random_state()])
-        self._write_back = training.keep_nested()
-        self._writes = self._count_writes()
-        self._user_state = ExitStack()  # closing it resets session.state
-        remember(run.user, self._user_state)
-        KEPT.remember(self._user_state, training.device)
-
-    def undo(self) -> bool:
-        """Go back to that state; False if parameters or optimizer state were written to since."""
-        unwritten = self._writes == self._count_writes()  # first: loading may write, too
-        small, random = decode_tree(self._encoded, self._training.device)
-        self._training.reload_small(small, self._write_back())
-        self._user_state.close()
-        set_random_state(random)
-        return unwritten
-
-    def _count_writes(self) -> list[int]:
-        tensors = (one.tensor for one in self._training.layout().tensors)
-        return [tensor._version for tensor in tensors if not tensor.is_inference()]
+        if rewind is not None:
+            rewind.undo()
+        elif self._run.start_code.is_running:
+            self._run.start_code.end()

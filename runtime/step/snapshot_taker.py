@@ -203,6 +203,7 @@ class SnapshotTaker:
         self._loop.on_snapshot()
         if self._generation.snapshot(boundary, last=last, step_s=step_s):
             self.boundaries.captured()
+            run.training.source = None  # this snapshot may take the restored one's place
 
     def _describes_in_advance(self) -> bool:
         """Whether the current boundary has to be described now, even if no snapshot is due.

@@ -35,6 +35,7 @@ from ftrain.comms.errors import (
 )
 from ftrain.comms.files.withheld import reveal
 from ftrain.comms.protocol.messages import StartRequest
+from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.base.attempts import is_later_launch, launch_of
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import is_on
@@ -132,6 +133,7 @@ class Experiment(Owner):
         # The choice, and what is left to do about it.
         self.choice: Choice | None = None
         self._is_open = False
+        self._has_reopened = False  # by a recovery in place
         self._is_spare = context is not None and context.formation.standby
         self._chooser: Chooser | None = None  # on the rank that has chosen
         self._unconfirmed: RestoreBarrier | None = None  # until a Session's loop confirms it
@@ -155,6 +157,23 @@ class Experiment(Owner):
         facts = self.comparison.facts(self._own.number)
         is_edited = any(one.name.startswith("optimizer.") for one in facts.changes.ignored)
         return is_edited and not (facts.is_excused or facts.other_limit)
+
+    def continues(self) -> bool:
+        """See :meth:`Owner.continues`."""
+        own, run, context = self._own, self._run, self.environment.context
+        if own is None or self.environment.config.launch.run != "continue":
+            return False
+        # After a recovery in place, only the new ranks may get here.
+        is_joining = context and (context.formation.in_place or context.formation.standby)
+        if is_joining or self._has_reopened or run.finished or run.step != self._first_step:
+            return False
+        # Under torchrun the nodes may disagree on whether this is a restart.
+        return Agreement().everyone(not self._situation(own).restart)
+
+    def edited_numbers(self) -> list[tuple[float, float]]:
+        """See :meth:`Owner.edited_numbers`."""
+        edits = self.comparison.facts(self._own.number).changes.values if self._own else ()
+        return [one.numbers for one in edits if one.numbers]
 
     @property
     def only_restores(self) -> bool:
@@ -228,6 +247,7 @@ class Experiment(Owner):
         """See :meth:`Owner.admits`."""
         saved = records.decode(small["experiment"]) if "experiment" in small else []
         if self._is_open:  # a rollback in place
+            self._has_reopened = True
             if saved and self._is_spare:
                 self._take_records(saved)
             if saved and self.follows_another and saved[-1].number != self.record.number:

@@ -34,6 +34,7 @@ from ftrain.runtime.integrations.megatron.tracker import tracked
 from ftrain.runtime.integrations.pauses import end_training, small_parts
 from ftrain.runtime.session import driven
 from ftrain.runtime.step.lifecycle import StepLifecycle
+from ftrain.runtime.step.rewind import Rewind
 from ftrain.runtime.step.status import Stage
 from ftrain.snapshot.protocol.schedule import crossed
 
@@ -61,6 +62,7 @@ class LoopAdapter(ABC):
     _trainer: Any  # the module with the loop
     _checkpoints: Any  # the module that writes the trainer's own
     _callbacks: Any  # the trainer's manager of them
+    _rewind: Rewind | None = None  # from a restore until the start-of-training callbacks have run
     _loop: _LoopState
     _lifecycle: StepLifecycle
     _experiment: Experiment
@@ -194,8 +196,11 @@ class LoopAdapter(ABC):
         lifecycle.loop.configure(enters_skips=True, may_end_late=lambda: ends_late)
         if lifecycle.run.random is None:  # a new run counts on from the trainer's own checkpoint
             lifecycle.start_counting_at(self._iteration)
+            lifecycle.run.start_code.begin()
         else:
             self._resume(train_state)
+            # The trainer's set-up goes on, and changes its other objects for good reasons.
+            self._rewind = Rewind(lifecycle, includes=lambda name: name.startswith("scheduler"))
             if saving.save and self._is_first_rank:
                 self._check_own_checkpoints(saving.save)
 
@@ -241,6 +246,10 @@ class LoopAdapter(ABC):
     def _start(self, context: Any) -> None:
         if not self._is_open:
             return
+        rewind, self._rewind = self._rewind, None
+        if rewind is not None:
+            rewind.undo()
+        self._lifecycle.run.start_code.end()
         self._loop.loop_started(self._lifecycle.run.training.device)
         self._batches = self._batches_in_step()
         if self._experiment.record.paused:

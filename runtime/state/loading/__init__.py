@@ -4,6 +4,7 @@
 
 - ``placement.py``: copies bytes to their place in live tensors, however those are sharded.
 - ``readback.py``: reads the restored tensors back, and compares them with what was written.
+- ``source.py``: lets tensors be read a second time from where a restore took them.
 - ``barrier.py``: keeps ranks out of collectives while another rank is still restoring.
 - ``progress.py``: shows the agent and the other ranks how far a restore has come.
 - ``owner.py``: ``Owner``, which a restore asks whose state it is before it writes anything.

@@ -34,6 +34,14 @@ class Owner:
         """Whether it refuses the launch unless the loop sets the optimizer's edited values."""
         return False
 
+    def continues(self) -> bool:
+        """On all ranks: whether ``--continue`` has just restored an earlier launch's state."""
+        return False
+
+    def edited_numbers(self) -> list[tuple[float, float]]:
+        """The saved and the new value of each number that the user has edited, on rank 0."""
+        return []
+
     def admits(self, small: Mapping[str, Any], barrier: RestoreBarrier, read: ReadSaved) -> bool:
         """Whether to restore this state; the same on all ranks.  Raises StateError to refuse it."""
         return True

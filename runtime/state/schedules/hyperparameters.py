@@ -93,6 +93,7 @@ class Hyperparameters:
         self.in_effect = self._script  # the settings that the run's present values come from
         self.message = ""  # for the user, about the newest restore
         self.overridden = False  # it has taken the script's values
+        self.edited: set[_Path] = set()  # the optimizer, group and key of each one that it has set
         self.resize: SizeChange | None = None  # set before a restore on another number of ranks
         self.resize_notices: list[str] = []  # for the user, about the newest restore
         self._continuous: list[Schedule] = []
@@ -130,6 +131,13 @@ class Hyperparameters:
         for name in self._schedules.keys() & whole["objects"].keys() - self.nested.keys():
             small["objects"][name] = whole["objects"][name]
         self._edits = Edits(self._all_optimizers, self._schedulers, saved, whole)
+        self.edited = {
+            (name, number, key)
+            for name, groups in saved["groups"].items()
+            for number, group in enumerate(groups)
+            for key, value in group.items()
+            if type(value) is float and value != whole["groups"][name][number][key]
+        }
         # Moving a scheduler to a new curve has stepped it, and perhaps nothing restores it.
         for name, state in live["objects"].items() if override else ():
             self._schedulers[name].load_state_dict(state)

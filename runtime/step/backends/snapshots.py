@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Protocol
 
@@ -238,21 +238,36 @@ class SnapshotBackend:
         version: VersionId,
         progress: RestoreProgress | None = None,
     ) -> dict[str, Any]:
+        stage, lost, neighbour = stage_of(state), "", None
+        for rebuild in plan.stages:
+            if stage is not None and rebuild.stage == stage.index:
+                lost, neighbour = stage.share, stage.rank_of(rebuild.sources[0])
+        with self._opened(plan, version, progress, neighbour) as restoration:
+            if self._context.formation.snapshots:  # else the manager frees it after the restore
+                restoration.reopen = partial(self._opened, plan, version)
+            return restore(state, restoration, self._rank, self._topology, lost)
+
+    @contextmanager
+    def _opened(
+        self,
+        plan: RestorePlan,
+        version: VersionId,
+        progress: RestoreProgress | None = None,
+        neighbour: int | None = None,
+    ) -> Iterator[Restoration]:
+        """Open a snapshot for the block, beginning at the node of the rank ``neighbour``."""
         held_here = self._context.node in plan.sources  # a node that took another's place has none
         opened = self._open(version) if held_here else []
         near = readable(self._context, version, opened, self._context.node)
         spread = not any(image.whole for image in opened)  # else it is for repairs only
         sources = Donors(self._context, plan, version, self._client, spread=spread)
-        stage, lost = stage_of(state), ""
-        for rebuild in plan.stages:
-            if stage is not None and rebuild.stage == stage.index:
-                lost = stage.share
-                sources.prefer(self._rank, neighbour=stage.rank_of(rebuild.sources[0]))
+        if neighbour is not None:
+            sources.prefer(self._rank, neighbour=neighbour)
         verify = "always" if self._config.verify_restore else "off"
         readers = file_readers(len(self._group.local_ranks))
         restoration = Restoration(near, sources, verify=verify, readers=readers, progress=progress)
         try:
-            small = restore(state, restoration, self._rank, self._topology, lost)
+            yield restoration
         except (CorruptionError, RestoreError) as error:
             if sources.lost is not None:  # it may be back soon, and the version is as good as ever
                 raise sources.lost from error
@@ -260,12 +275,12 @@ class SnapshotBackend:
         finally:
             damage = restoration.damage + sources.damage
             used = restoration.sources + sources.sources
-            del opened, near, restoration
+            restoration.forget_images()
+            del opened, near
             if held_here:
                 self._client.release(version)
         if damage:
             self._client.repaired(version, damage, used)
-        return small
 
     def _pin(self, slot: memoryview) -> PageLock:
         """Pin a slot's memory if the state is on a GPU: offloaded state gains nothing."""

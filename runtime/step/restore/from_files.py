@@ -5,7 +5,8 @@ from __future__ import annotations
 import shutil
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ import torch
 from ftrain.checkpoint.boxes import Box, Region, hull
 from ftrain.checkpoint.formats.file_index import Holder
 from ftrain.checkpoint.formats.summary import name_hash
-from ftrain.checkpoint.storage.durable import DurableStore
+from ftrain.checkpoint.storage.durable import DurableStore, DurableVersion
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError
@@ -40,6 +41,7 @@ def shared_downloads(store: DurableStore, state: TrainingState, local_ranks: int
     finally:
         # A restore returns only once all ranks have filled their tensors.
         shutil.rmtree(store.download_cache, ignore_errors=True)
+        store.download_cache = None  # nothing would delete what a rank reads again later
 
 
 def _has_local_replicas(state: TrainingState, local_ranks: int) -> bool:
@@ -52,6 +54,14 @@ def _has_local_replicas(state: TrainingState, local_ranks: int) -> bool:
         if nodes.count(state.rank // local_ranks) > 1:
             replicated += size
     return replicated > _REPLICATED_SHARE_MIN * sum(nbytes.values())
+
+
+@contextmanager
+def _reopened(
+    version: DurableVersion, rank: int, verify: str, readers: int
+) -> Iterator[Restoration]:
+    with closing(LazyFiles(version)) as files:
+        yield FileRestoration(files, rank, verify=verify, readers=readers)
 
 
 class FileRestoration(Restoration):
@@ -76,6 +86,7 @@ class FileRestoration(Restoration):
     ) -> None:
         super().__init__((), self._next_files, verify=verify, readers=readers, progress=progress)
         self._files = files
+        self.reopen = partial(_reopened, files.version, rank, verify, readers)
         self._index = files.index
         self._first = rank % files.version.world_size
         self._copies = copies

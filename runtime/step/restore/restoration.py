@@ -92,6 +92,8 @@ class Restoration:
             is no sign of another model.
         candidates: if set, a tensor that needs another owner is taken only from these saved ranks.
         overlapping: names of tensors whose saved boxes overlap.  Only an equal box is read.
+        reopen: opens the same version again, after this object's images were closed; None if
+            nothing keeps that version.
     """
 
     is_checkpoint = False  # an earlier launch may have saved it, with another layout
@@ -120,6 +122,7 @@ class Restoration:
         self.same_model = False
         self.candidates: set[int] | None = None
         self.overlapping: set[str] = set()
+        self.reopen: Callable[[], AbstractContextManager[Restoration]] | None = None
         self.own: Source | None = None  # where the small state came from
         self._nearest = {id(image) for image in self._take(images)}
 
@@ -188,6 +191,10 @@ class Restoration:
             for context in around_overwrite:
                 stack.enter_context(context(tensor.tensor for tensor in tensors))
             self._fill(tensors)
+
+    def forget_images(self) -> None:
+        """Drop all references to the images, so that their memory can be unmapped."""
+        self._images, self.own = [], None
 
     def read(self, copy: StateTensor) -> bool:
         """Fill a tensor that is not the script's; returns whether the images have it."""

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from ftrain.checkpoint.boxes import Placement
 from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError, RestoreError, RestoreLimitError, StateError
@@ -21,6 +22,7 @@ from ftrain.runtime.state.data.resize import RESIZE, Resize, may_be_split
 from ftrain.runtime.state.imported import IMPORTED, take_model
 from ftrain.runtime.state.loading.barrier import Point
 from ftrain.runtime.state.loading.owner import NOT_ADMITTED
+from ftrain.runtime.state.loading.source import RestoreSource
 from ftrain.runtime.state.models.modules import current_name
 from ftrain.runtime.state.optimizers.gradients import STATE_KEY as GRADIENTS
 from ftrain.runtime.state.optimizers.replication import require_same_state
@@ -144,12 +146,36 @@ def _load(
     if merges or lost:
         small["state"].pop(GRADIENTS, None)
     state.load_small(small["state"])
-    _fill(state, restoration, small["state"], topology, lost, layout)
+    filled = _fill(state, restoration, small["state"], topology, lost, layout)
+    prepared = state.layout()
     if merges and not lost:
         merge_gradients(state, restoration, read, layout)
     restoration.progress.barrier.wait(Point.FILLED)
     state.finish_load()
+    if restoration.reopen is not None:
+        places = {name: (one.name, one.place) for name, (_, one) in filled.items()}
+        like = restoration.candidates, restoration.overlapping
+        fill = partial(_fill_again, restoration.reopen, *like, places)
+        state.source = RestoreSource((one for one, _ in filled.values()), prepared.live, fill)
     return small
+
+
+def _fill_again(
+    reopen: Callable[[], AbstractContextManager[Restoration]],
+    candidates: set[int] | None,
+    overlapping: set[str],
+    places: Mapping[str, tuple[str, Placement]],
+    tensors: Sequence[StateTensor],
+) -> None:
+    """Fill some tensors as a restore has.  ``places`` has the saved name and place of each."""
+    wanted = [
+        StateTensor(name, one.tensor, one.share, place, one.changes)
+        for one in tensors
+        for name, place in [places[one.name]]
+    ]
+    with collector_paused(), reopen() as restoration:
+        restoration.candidates, restoration.overlapping = candidates, overlapping
+        restoration.fill(wanted)
 
 
 def _read_other(restoration: Restoration, state: TrainingState, rank: int) -> dict[str, Any]:
@@ -190,8 +216,11 @@ def _fill(
     topology: str,
     lost: str,
     layout: OtherLayout | None,
-) -> None:
-    """Fill the tensors that ``load_small`` has prepared from the training state ``saved``."""
+) -> dict[str, tuple[StateTensor, StateTensor]]:
+    """Fill the tensors that ``load_small`` has prepared from the training state ``saved``.
+
+    Returns each of them by name, together with itself under its saved name and owner.
+    """
     topology = topology and (state.adopted_topology or topology)
     released: dict[str, str] = {}
     if restoration.own and restoration.own.identity.topology != topology:
@@ -201,11 +230,10 @@ def _fill(
     wanted, restoration.overlapping = as_released(
         state, saved, wanted, lambda: segments_by_name(restoration.survey(each_rank=True))
     )
-    if layout is not None:
-        wanted = [layout.as_saved(one) for one in wanted]
-    restoration.fill(
-        [replace(one, name=released.get(one.name, one.name)) for one in wanted], topology
-    )
+    as_saved = wanted if layout is None else [layout.as_saved(one) for one in wanted]
+    as_saved = [replace(one, name=released.get(one.name, one.name)) for one in as_saved]
+    restoration.fill(as_saved, topology)
+    return {one.name: (one, other) for one, other in zip(wanted, as_saved, strict=True)}
 
 
 def _add_saved_ranks(

@@ -15,32 +15,38 @@ def once(name):
 """
 # The updates end at steps 1, 3, 5, …, never at a multiple of the snapshot interval.
 REGISTERED = """
-def train(model, optimizer, step):
-    model(batches[step]).square().mean().backward()
+def train(model, optimizer, step, scale, rare):
+    (model(batches[step]).square().mean() * scale.mean()).backward()
     if step % 2 == 0:
         optimizer.step()
         model.zero_grad()
+    if step % 16 == 0:  # so each snapshot has pending gradients, too large for the small state
+        rare.step()
+        rare.zero_grad()
 
+scale, plain_scale = (torch.ones(1 << 20 | 1, requires_grad=True) for _ in range(2))
+rare, plain_rare = (torch.optim.SGD([one], 1e5) for one in (scale, plain_scale))
 plain = copy.deepcopy(net)
 optimizer = torch.optim.AdamW(plain[2].parameters(), 1e-2)
 for step in range(39):
     if step == 15:
         optimizer = torch.optim.AdamW(plain.parameters(), 3e-3)
-    train(plain, optimizer, step)
+    train(plain, optimizer, step, plain_scale, plain_rare)
 
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(net, find_unused_parameters=True)
 head, full = torch.optim.AdamW(net[2].parameters(), 1e-2), torch.optim.AdamW(net.parameters(), 3e-3)
-session = ftrain.Session(model=model, optimizer={"head": head, "full": full}, total_steps=39)
+optimizers = {"head": head, "full": full, "rare": rare}
+session = ftrain.Session(model=model, optimizer=optimizers, total_steps=39)
 for step, _ in session.steps():
     net[0].requires_grad_(step >= 15)
-    train(model, full if step >= 15 else head, step)
+    train(model, full if step >= 15 else head, step, scale, rare)
     if torch.distributed.get_rank() and step in (11, 23, 28) and once(f"at{step}"):
         if step < 28:
             os.kill(os.getpid(), 9)
         while not session.stopping:
             time.sleep(0.01)
-print("exact:", all(map(torch.equal, net.parameters(), plain.parameters())))
+print("exact:", all(map(torch.equal, [scale, *net.parameters()], [plain_scale, *plain.parameters()])))
 """
 UNREGISTERED = """
 optimizer = torch.optim.SGD(net.parameters())

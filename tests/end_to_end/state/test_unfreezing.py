@@ -1,4 +1,4 @@
-"""A trainer's hooks freeze and unfreeze layers, and some of them run again after a restart."""
+"""A trainer's hooks freeze, unfreeze and shrink layers, and some of them run again after a restart."""
 
 import pytest
 from framework_runs import LIGHTNING_ONLY
@@ -14,6 +14,12 @@ class Model(lightning.LightningModule):
 
     def on_train_start(self):
         self.net[0].requires_grad_(False)
+        self.net[1].weight.data.mul_(0.9)
+
+    def on_train_epoch_start(self):
+        torch.nn.init.eye_(self.net[2].weight)
+        for optimizer in self._trainer.optimizers if self._trainer else ():
+            optimizer.state.clear()
 
     def training_step(self, batch):
         step = self.global_step
@@ -36,6 +42,7 @@ plain = copy.deepcopy(model)
 lightning.Trainer(max_epochs=1, barebones=True).fit(model, loader)
 optimizer = plain.configure_optimizers()
 plain.on_train_start()
+plain.on_train_epoch_start()
 for step, batch in enumerate(loader):
     plain.loss(step, batch).backward()
     optimizer.step()
