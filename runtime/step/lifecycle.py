@@ -684,6 +684,9 @@ class StepLifecycle:
         If the agent has requested a pause, this waits until the ranks have agreed where to stop.
         If they stop at the current boundary, the rank saves it, and the result is False.  The
         result is also False if all steps are done, or if the stage is not BETWEEN_STEPS.
+
+        If a gradient accumulation has written to the pending gradients of the newest update, that
+        update can't be saved any more, and the stop waits for the next one.
         """
         if self._status.stage is BETWEEN_STEPS and self.rollback.pending:
             self.snapshots.look_for_changes()
@@ -702,10 +705,12 @@ class StepLifecycle:
             # The script's signal handlers may run during the wait, and change the state.
             self.snapshots.described()
             self.set_phase(Phase.HOLDING)
-            if generation.wait_for_stop(step):
-                if not self.guard.rolls_back(last=True, stopping=True):
-                    self._stop()
-                return False
+            if self._status.stops_after_update or generation.wait_for_stop(step):
+                self._status.stops_after_update = self.snapshots.has_outdated_gradients
+                if not self._status.stops_after_update:
+                    if not self.guard.rolls_back(last=True, stopping=True):
+                        self._stop()
+                    return False
         self._announcer.set_phase(Phase.BOUNDARY)
         return True
 

@@ -27,7 +27,7 @@ import contextlib
 from collections.abc import Iterator
 
 from ftrain.checkpoint.capture.late_tree import SmallState
-from ftrain.checkpoint.tensors import StateTensor
+from ftrain.checkpoint.tensors import GRADIENT_PREFIX, StateTensor
 from ftrain.checkpoint.weak_tensor import TensorGoneError
 from ftrain.comms.monitoring.telemetry import Word
 from ftrain.runtime.base.own_steps import own_step
@@ -354,6 +354,17 @@ class SnapshotTaker:
         It is always False with replica groups, and where the ranks write checkpoints themselves.
         """
         return self.has_unsaved_update and not self._strategy.connected and self._in_memory
+
+    @property
+    def has_outdated_gradients(self) -> bool:
+        """Whether steps have run since the newest update, whose pending gradients were not copied.
+
+        That update's boundary can't be saved then.
+        """
+        boundary = self.boundaries.pending
+        if boundary is None or boundary.step == self._run.step or not self.lacks_snapshot:
+            return False
+        return any(one.name.startswith(GRADIENT_PREFIX) for one in boundary.tensors)
 
     def serve_save_request(self) -> None:
         """Have the newest snapshot written as a checkpoint, if the script has called ``save()``.

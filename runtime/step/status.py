@@ -43,6 +43,7 @@ class StepStatus:
         idle: only this replica group leaves that step out, because it is slower than others.
         discarding: steps are neither counted nor saved, until the next generation.
         in_lockstep: all ranks take the same steps, so their snapshots are consistent.
+        stops_after_update: the ranks have agreed to stop, and go on to their next update first.
     """
 
     stage: Stage = Stage.STOPPED
@@ -52,6 +53,7 @@ class StepStatus:
     idle: bool = False
     discarding: bool = False
     in_lockstep: bool = True
+    stops_after_update: bool = False
 
     def reset(self) -> None:
         """A generation begins.  Its stage is STOPPED until the state is restored."""
@@ -61,6 +63,7 @@ class StepStatus:
         self.idle = False
         self.discarding = False
         self.in_lockstep = True
+        self.stops_after_update = False
 
     @property
     def skipping(self) -> bool:
