@@ -23,6 +23,7 @@ def features_of(
 ) -> Iterator[private.Feature]:
     """The features that a Session with these arguments uses."""
     yield from (private.SESSION, private.BACKWARD, private.WRAPPER_NAMES, private.OPTIMIZER_SIZE)
+    yield private.FSDP2_GRADIENTS
     yield from (private.DYNAMIC_SHAPES, private.PROFILER_LABELS)
     if has_data:
         yield from (private.DATA_LOADER, private.STATEFUL_LOADER)

@@ -190,7 +190,7 @@ class TrainingState:
         self._initial_shapes = encode_tree({n: m.initial_shapes for n, m in self._modules.items()})
         self.hyperparameters = Hyperparameters(self._with_inner(), self.objects)
         self.trainable = Trainable(self.named_parameters)
-        self.gradients = PendingGradients()
+        self.gradients = PendingGradients(self.models.values())
 
     @property
     def device(self) -> torch.device:

@@ -70,6 +70,7 @@ NEEDED_BY = {
     "process_group raise_if_aborted StreamEvents": s.abort_is_looked_for_after_the_collectives,
     "process_group raise_if_aborted synchronize": s.abort_is_looked_for_after_the_collectives,
     "restoration _map thread_initializer": s.restore_follows_the_initialization,
+    "rewind _digests synchronize": s.repeated_start_code_waits_for_its_digests,
     "shot _copy_rest synchronize": s.deepspeed_step_follows_the_copy,
     "staging copy_all StreamEvents": s.staged_gradient_has_arrived,
     "staging copy_all synchronize": s.staged_gradient_has_arrived,

@@ -51,6 +51,7 @@ def _each(prefix: str, names: str) -> tuple[str, ...]:
 
 _DDP = "torch.nn.parallel:DistributedDataParallel"
 _FLAT = "torch.distributed.fsdp._flat_param:FlatParamHandle"
+_FULLY_SHARD = "torch.distributed.fsdp._fully_shard"
 _JOIN = "torch.distributed.algorithms.join"
 _ENGINE = "deepspeed.runtime.engine:DeepSpeedEngine"
 _ZERO = "deepspeed.runtime.zero.stage_1_and_2:DeepSpeedZeroOptimizer"
@@ -200,6 +201,17 @@ OPTIMIZER_SIZE = Feature(
     "predicting the optimizer state's size",
     _each("torch.optim.optimizer:_global_optimizer_", "pre_hooks post_hooks"),
     "a lack of snapshot memory is noticed only after the first step",
+)
+FSDP2_GRADIENTS = Feature(
+    "saving FSDP2's unreduced gradients",
+    (
+        f"{_FULLY_SHARD}._fully_shard:FSDPModule._get_fsdp_state",
+        f"{_FULLY_SHARD}._fsdp_param_group:FSDPParamGroup#fsdp_params",
+        *_each(f"{_FULLY_SHARD}._fsdp_param:FSDPParam#", "sharded_param _unsharded_param"),
+    ),
+    "a restart loses what an optimizer accumulates without gradient sync while another one steps",
+    if_imported=True,
+    changes="After a restore of such gradients, a hook on the module until its first forward pass",
 )
 COLLECTIVE_COUNT = Feature(
     "counting collectives",

@@ -13,8 +13,9 @@ import torch
 
 from ftrain.checkpoint.boxes import Box, Region, hull
 from ftrain.checkpoint.formats.file_index import Holder
+from ftrain.checkpoint.formats.manifest import DurableVersion
 from ftrain.checkpoint.formats.summary import name_hash
-from ftrain.checkpoint.storage.durable import DurableStore, DurableVersion
+from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.checkpoint.storage.lazy_files import LazyFiles
 from ftrain.checkpoint.tensors import StateTensor, tensor_bytes
 from ftrain.comms.errors import CorruptionError

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree
-from ftrain.runtime.state.optimizers.gradients import STATE_KEY
+from ftrain.runtime.state.optimizers.gradients import KINDS, STATE_KEY
 from ftrain.runtime.state.tensors.sharding import is_dtensor
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.restore.other_layout import OtherLayout
@@ -31,7 +31,7 @@ def merge_gradients(
     parameters = state.named_parameters()
     renamed = {} if layout is None else layout.saved_names
     live_names = {renamed.get(name, name): name for name in parameters}
-    merged: dict[str, torch.Tensor] = {}
+    merged: dict[str, dict[str, torch.Tensor]] = {kind: {} for kind in KINDS}
     holders: Counter[str] = Counter()
     optimizers: dict[str, set[int]] = {"waiting": set(), "carrying": set()}
     for rank in range(restoration.world_size) if layout is None else sorted(layout.candidates):
@@ -41,18 +41,19 @@ def merge_gradients(
         entry = saved.get(STATE_KEY, {})
         for key, numbers in optimizers.items() if names else ():
             numbers.update(entry.get(key, ()))
-        wanted = {
-            names[name]: one
-            for name, one in entry.get("tensors", {}).items()
-            if name in names and not (names[name] in merged and is_dtensor(merged[names[name]]))
-        }
-        gradients = _read(state, restoration, wanted)
         holders.update(names.values())
-        for name in names.values():
-            if name in merged or name in gradients:
-                merged[name] = _mean(merged.get(name), gradients.get(name), holders[name])
-    entry = {key: sorted(numbers) for key, numbers in optimizers.items()}
-    state.gradients.load(entry | {"tensors": merged}, parameters, state.insertion())
+        for kind, means in merged.items():
+            wanted = {
+                names[name]: one
+                for name, one in entry.get(kind, {}).items()
+                if name in names and not (names[name] in means and is_dtensor(means[names[name]]))
+            }
+            gradients = _read(state, restoration, wanted)
+            for name in names.values():
+                if name in means or name in gradients:
+                    means[name] = _mean(means.get(name), gradients.get(name), holders[name])
+    numbered = {key: sorted(numbers) for key, numbers in optimizers.items()}
+    state.gradients.load({**numbered, **merged}, parameters, state.insertion())
 
 
 def _read(

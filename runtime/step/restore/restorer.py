@@ -24,6 +24,7 @@ from ftrain.runtime.state.loading.barrier import Point
 from ftrain.runtime.state.loading.owner import NOT_ADMITTED
 from ftrain.runtime.state.loading.source import RestoreSource
 from ftrain.runtime.state.models.modules import current_name
+from ftrain.runtime.state.optimizers.gradients import KINDS
 from ftrain.runtime.state.optimizers.gradients import STATE_KEY as GRADIENTS
 from ftrain.runtime.state.optimizers.replication import require_same_state
 from ftrain.runtime.state.repartition.stages import owners_of
@@ -140,7 +141,7 @@ def _load(
         )
     restoration.progress.barrier.wait(Point.OPENED)
     state.restores_same_model = restoration.same_model
-    has_gradients = bool(small["state"].get(GRADIENTS, {}).get("tensors"))
+    has_gradients = any(map(small["state"].get(GRADIENTS, {}).get, KINDS))
     merges = has_other_stages or (has_gradients and (resized or layout is not None))
     # A stage that CheckFree rebuilds has other weights, and begins without gradients.
     if merges or lost:

@@ -46,7 +46,8 @@ for step, _ in session.steps():
             os.kill(os.getpid(), 9)
         while not session.stopping:
             time.sleep(0.01)
-print("exact:", all(map(torch.equal, [scale, *net.parameters()], [plain_scale, *plain.parameters()])))
+both = [scale, *net.parameters()], [plain_scale, *plain.parameters()]
+print("exact:", all(map(torch.equal, *both)))
 """
 UNREGISTERED = """
 optimizer = torch.optim.SGD(net.parameters())

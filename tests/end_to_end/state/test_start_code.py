@@ -1,4 +1,4 @@
-"""Start code that writes to the weights has its effect once, whatever the state is restored from."""
+"""Start code that writes to the weights has its effect once, however the state is restored."""
 
 import subprocess
 import sys

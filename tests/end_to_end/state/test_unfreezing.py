@@ -1,4 +1,4 @@
-"""A trainer's hooks freeze, unfreeze and shrink layers, and some of them run again after a restart."""
+"""A trainer's hooks freeze, unfreeze and shrink layers, and some run again after a restart."""
 
 import pytest
 from framework_runs import LIGHTNING_ONLY

@@ -38,6 +38,7 @@ from ftrain.runtime.state.data.opening import open_data
 from ftrain.runtime.state.optimizers.loss_scale import ScaledUpdate
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.step import rewind
 from ftrain.runtime.step.monitor.late_records import LateRecords
 from ftrain.runtime.step.restore.restoration import Restoration
 from ftrain.runtime.step.skipped import frozen
@@ -422,6 +423,26 @@ def last_overflow_is_read_once_it_has_arrived(delay_s):
     observer.numerics_error(last=True, stopping=False)
     assert observer._streak is not None
     assert observer._streak.lowest_scale == number
+
+
+def repeated_start_code_waits_for_its_digests(delay_s):
+    model = torch.nn.ParameterList([filled()])
+    training = TrainingState(
+        {"model": model}, {"optimizer": torch.optim.SGD(model.parameters())}, {}, 0
+    )
+    kept = rewind._KeptTensors(training, 1)
+    torch.cuda.synchronize()
+
+    def late_digest(tensors, start=rewind.start_digest):
+        busy(delay_s)
+        return start(tensors)
+
+    # Reused pinned memory may hold the earlier digest, so both answers are checked.
+    with mock.patch.object(rewind, "start_digest", late_digest):
+        assert not kept.changed()
+        torch.cuda.synchronize()
+        model[0].data.add_(1)
+        assert kept.changed()
 
 
 def skipped_step_waits_for_its_digest(delay_s):

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from threaded_ranks import export, load, on_ranks, save, state_of
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 import ftrain
 from ftrain.checkpoint.capture.finite import FiniteCheck
@@ -268,3 +268,38 @@ def test_other_ranks_get_what_an_all_reduce_would_give(tmp_path, size, kind, ran
             torch.testing.assert_close(gradient, (own[0] + own[1]) / 2)
     if ranks == 2 and kind == "FSDP2":
         assert export(tmp_path / "run").keys() == Job().model.state_dict().keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("ranks", "dtype"), [(2, None), (2, torch.bfloat16), (1, None)])
+def test_what_fsdp2_has_not_reduced_yet(tmp_path, size, ranks, dtype):
+    def new_job():
+        mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+        policy = MixedPrecisionPolicy(dtype, torch.float32)
+        job = Job(lambda layer: fully_shard(layer, mesh=mesh, mp_policy=policy))
+        return job, job.model[0]
+
+    def finish(job, layer):
+        layer.set_requires_gradient_sync(True)
+        job.loss(7).backward()
+        return layer.weight.grad.full_tensor()
+
+    def saving():
+        job, layer = new_job()
+        layer.set_requires_gradient_sync(False)
+        job.loss(dist.get_rank()).backward()
+        save(waiting_state(job), tmp_path / "run", step=2, world=[dist.get_rank(), 2])
+        return finish(job, layer)
+
+    def loading():
+        job, layer = new_job()
+        load(waiting_state(job), tmp_path / "run")
+        gradient = finish(job, layer)
+        assert len(layer._forward_pre_hooks) == len(job.model[1]._forward_pre_hooks)
+        return gradient
+
+    expected = on_ranks(2, saving)[0]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(restorer, "may_regroup", lambda *_: False)  # no generators were saved
+        found = on_ranks(ranks, loading)[0]
+    torch.testing.assert_close(found, expected, **({"rtol": 0, "atol": 0} if ranks == 2 else {}))
