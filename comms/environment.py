@@ -150,6 +150,7 @@ class VerifyPlan:
     steps: int  # then they exit
     kills: tuple[int, ...]  # steps in which one of them is killed
     captures: bool = True  # False: no snapshot is taken, and no state_dict() called
+    first_run_ns: tuple[int, int] = (0, 0)  # in the second run: the Unix times of the first's steps
 
 
 def verify_plan() -> VerifyPlan | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from ftrain.comms.environment import RankContext, rank_environment
+from ftrain.comms.environment import RankContext, rank_environment, verify_plan
 from ftrain.comms.errors import NumericsError, SkipError
 from ftrain.comms.files.handoff import run_handoff
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
@@ -31,6 +31,7 @@ def before_script(
         STOPS.before_script()
     if not is_loaded():
         return
+    from ftrain.runtime.extensions.checks.earlier_output import watch_reads
     from ftrain.runtime.extensions.diagnosis.graph_captures import CAPTURES
     from ftrain.runtime.extensions.diagnosis.without_session import diagnose_script
     from ftrain.runtime.extensions.experiment.weights import watch_loads, were_loaded
@@ -60,6 +61,8 @@ def before_script(
     if not (has_known_session(context) or context.formation.regroup or rerun):
         diagnose_script(rank_environment(), counter)
     watch_loads()
+    if (plan := verify_plan()) is not None and any(plan.first_run_ns):
+        watch_reads(plan)
     CAPTURES.watch(rank_environment())
     start_sampling(context)
     share_compile_caches(run_handoff(context.config), rank)

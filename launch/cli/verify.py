@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -25,6 +26,8 @@ from ftrain.configs.schema import FtrainConfig
 from ftrain.launch.supervisor.options import LaunchRequest, Parser, parse_launch
 from ftrain.launch.supervisor.scratch import check_scratch_launch, scratch_arguments
 from ftrain.recovery.protocol.divergence import (
+    BEGAN_FILE,
+    READS_FILE,
     Component,
     Difference,
     TraceRecord,
@@ -36,6 +39,7 @@ STEPS = 30
 _PROGRESS_S = 5.0
 _STOP_S = 3.0  # for an interrupted launch to end by itself
 _LOG_LINES = 25
+_FILES_NAMED = 3
 # If these agree between two undisturbed runs, whatever else differs (a timer) is not compared.
 _ESSENTIAL = {Component.BATCH, Component.HYPERPARAMETER, Component.TENSOR, Component.STEPS}
 
@@ -211,12 +215,17 @@ def _compare(runs: _Runs) -> VerifyResult:
             "If warm-up steps come before the Session, raise --steps above their number.",
             steps=steps,
         )
-    second = runs.launch(2)
+    second = runs.launch(2, first_run_ns=(runs.began_ns(1), time.time_ns()))
+    files = runs.output_read(2)
+    read = files and f"read {files}, which the first had written, and "
     if _first_step(second) > _first_step(reference):
-        message = "the second run left out steps that the first had trained"
+        message = f"the second run {read}left out steps that the first had trained"
         return VerifyResult("inconclusive", message, _OWN_CHECKPOINTS, steps=steps)
     noise = list(differences(reference, second))
     if first := next((one for one in noise if one.component in _ESSENTIAL), None):
+        if read:
+            message = f"the second run {read}{_describe(first)}"
+            return VerifyResult("inconclusive", message, _OWN_CHECKPOINTS, first, steps)
         causes = (one for one in noise if one.component is Component.RNG and first.after)
         first = next((one for one in causes if one.step == first.step), first)
         message = f"between two undisturbed runs {_describe(first)}"
@@ -267,18 +276,26 @@ class _Runs:
     progress: Callable[[str], None]
 
     def launch(
-        self, number: int, kills: tuple[int, ...] = (), *, captures: bool = True
+        self,
+        number: int,
+        kills: tuple[int, ...] = (),
+        *,
+        captures: bool = True,
+        first_run_ns: tuple[int, int] = (0, 0),
     ) -> list[TraceRecord]:
         kind = f"kills at steps {', '.join(map(str, kills))}" if kills else "undisturbed"
         title = f"run {number} of 4 ({kind if captures else 'without snapshots'})"
         self.progress(title)
-        folder = self.scratch / f"run{number}"
+        folder = self._folder(number)
         folder.mkdir()
-        plan = msgspec.json.encode(VerifyPlan(str(folder), self.steps, kills, captures)).decode()
+        plan = VerifyPlan(str(folder), self.steps, kills, captures, first_run_ns)
         with (folder / "launch.log").open("wb") as log:
             process = subprocess.Popen(
                 self._command(folder, len(kills)),
-                env={**inherited_environment(), VERIFY_VARIABLE: plan},
+                env={
+                    **inherited_environment(),
+                    VERIFY_VARIABLE: msgspec.json.encode(plan).decode(),
+                },
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -297,6 +314,23 @@ class _Runs:
             head = f"{title} ended with exit code {process.returncode}:"
             raise _LaunchFailed("\n  ".join([head, *lines[-_LOG_LINES:]]))
         return _read(folder, "rank*.jsonl")
+
+    def began_ns(self, number: int) -> int:
+        """When a run began its first step, by the clock that gives files their times."""
+        return (self._folder(number) / BEGAN_FILE).stat().st_mtime_ns
+
+    def output_read(self, number: int) -> str:
+        """The first run's files that a run has read before its first step, in words, or ""."""
+        try:
+            found = (self._folder(number) / READS_FILE).read_bytes()
+        except FileNotFoundError:
+            return ""
+        paths = list(dict.fromkeys(found.decode(errors="replace").split("\0")[:-1]))
+        more = len(paths) - _FILES_NAMED
+        return ", ".join(paths[:_FILES_NAMED]) + f" and {more} more" * (more > 0)
+
+    def _folder(self, number: int) -> Path:
+        return self.scratch / f"run{number}"
 
     def _command(self, folder: Path, kills: int) -> list[str]:
         """Nothing of the user's real run is read or written, and every step has a snapshot."""

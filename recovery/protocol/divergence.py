@@ -6,6 +6,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
+# Beside a run's traces:
+BEGAN_FILE = "began"  # it has the time of the first step
+READS_FILE = "reads"  # the paths of the first run's output that the set-up has read, NUL-terminated
+
 
 class Component(StrEnum):
     """The kinds of things that are compared."""

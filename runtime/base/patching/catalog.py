@@ -334,6 +334,11 @@ WARM_SPARES = Feature(
     "import of modules, to see what it leaves behind. Until its first step as a rank, "
     "`__build_class__` and the loading of your modules, to keep traces valid. An audit hook stays",
 )
+VERIFY = Feature(
+    "ftrain verify",
+    changes="In its second run, until the first step: an audit hook and safetensors' `load_file`, "
+    "to see if the script reads the first run's output",
+)
 SPIKE_VALUES = Feature(
     "reading the unscaled loss and the gradient norm",
     (

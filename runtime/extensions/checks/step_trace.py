@@ -13,7 +13,8 @@ import msgspec
 from ftrain.checkpoint.formats.codec import Deferred
 from ftrain.comms.environment import VerifyPlan, verify_plan
 from ftrain.comms.files import strict_path
-from ftrain.recovery.protocol.divergence import Component, TraceRecord
+from ftrain.recovery.protocol.divergence import BEGAN_FILE, Component, TraceRecord
+from ftrain.runtime.extensions.checks.earlier_output import stop_watching_reads
 from ftrain.runtime.state.models.modules import plain_path
 from ftrain.runtime.state.random_state import random_state
 from ftrain.runtime.state.run_state import RunState
@@ -31,6 +32,7 @@ class StepTrace:
         self._plan = plan
         self._run = run
         self._resumed_at = run.step
+        self._has_begun = False
         self._point = 0
         self._random: dict[str, Any] = {}
 
@@ -46,6 +48,10 @@ class StepTrace:
         So a run whose snapshots are restored does it only for the state that it has restored.
         """
         step = self._run.step
+        if not self._has_begun:
+            self._has_begun = True
+            stop_watching_reads()
+            Path(self._plan.directory, BEGAN_FILE).open("ab").close()  # which keeps an earlier time
         whole = not self._plan.kills or (0 < step == self._resumed_at and not self._point)
         self._random = random_state()
         self._write(step, False, [(Component.BATCH, "", digest(batch))], with_state=whole)

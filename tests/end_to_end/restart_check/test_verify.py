@@ -1,12 +1,15 @@
 """``ftrain verify`` on scripts with the usual mistakes."""
 
 import json
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import test_verify_command
 
+from ftrain.recovery.protocol.divergence import READS_FILE
 from ftrain.testing import assert_resumes_exactly, verify
 
 SIDE_EFFECT = """
@@ -47,6 +50,22 @@ for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=99).
     optimizer.zero_grad()
     go.clear()
 """
+RESUMES = """
+import os, sys, torch, ftrain
+from safetensors.torch import load_file, save_file
+save, load = (save_file, load_file) if "safetensors" in sys.argv else (torch.save, torch.load)
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+if os.path.exists("last"):
+    model.load_state_dict(load("last"))
+for step, _ in ftrain.Session(model=model, optimizer=optimizer, total_steps=99).steps():
+    model(torch.ones(2, 4)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if step == 4:
+        save(model.state_dict(), "last")
+"""
 NO_SESSION = """
 import torch
 optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
@@ -59,10 +78,12 @@ script = test_verify_command.script
 
 
 @pytest.mark.end_to_end
-def test_a_prefetched_batch_in_a_local_variable_is_caught():
+def test_a_prefetched_batch_in_a_local_variable_is_caught(tmp_path):
+    """The script also reads the log of its earlier runs, which changes nothing."""
     command = [sys.executable, "-m", "ftrain.launch.cli", "verify", "--nproc-per-node", "1"]
-    command += ["--steps", "9", "--json", "train.py", "local", "--steps", "1"]
-    done = subprocess.run(command, capture_output=True, text=True)
+    command += ["--steps", "9", "--json", "--keep", "train.py", "local", "--steps", "1"]
+    variables = {**os.environ, "TMPDIR": str(tmp_path)}
+    done = subprocess.run(command, capture_output=True, text=True, env=variables)
     result = json.loads(done.stdout)
     assert (done.returncode, result["verdict"], result["steps"]) == (1, "differs", 9), result
     assert result["difference"]["step"] == result["resumed_at"][0]
@@ -70,6 +91,7 @@ def test_a_prefetched_batch_in_a_local_variable_is_caught():
     assert "session.state" in result["remedy"]
     assert result["unsaved"] == ["count"]
     assert "run 4 of 4" in done.stderr
+    assert Path(result["directory"], "run2", READS_FILE).read_text() == f"{tmp_path / 'log'}\0"
 
 
 @pytest.mark.end_to_end
@@ -101,7 +123,18 @@ def test_a_write_that_overtakes_an_unchecked_copy_is_found(tmp_path):
 
 
 @pytest.mark.end_to_end
+@pytest.mark.parametrize("library", ["torch", "safetensors"])
+def test_a_script_that_resumes_by_itself_is_inconclusive(tmp_path, library):
+    (tmp_path / "train.py").write_text(RESUMES)
+    result = verify(["train.py", library], steps=6)
+    assert result.verdict == "inconclusive", result
+    assert f"the second run read {tmp_path / 'last'}, which the first had written" in result.message
+    assert "resumes by itself" in result.remedy
+
+
+@pytest.mark.end_to_end
 def test_an_unseeded_generator_is_named():
+    """The script also reads a file that its set-up has cached."""
     with pytest.raises(AssertionError, match=r"nondeterministic: .* python RNG .* step 0"):
         assert_resumes_exactly("train.py", "unseeded", steps=6)
 

@@ -1,16 +1,30 @@
 """What ``ftrain verify`` refuses, and how it compares two runs."""
 
+import os
+
 import pytest
 import torch
 
 from ftrain import UsageError
-from ftrain.recovery.protocol.divergence import Component, TraceRecord, differences, kill_steps
+from ftrain.comms.environment import VerifyPlan
+from ftrain.recovery.protocol.divergence import (
+    BEGAN_FILE,
+    READS_FILE,
+    Component,
+    TraceRecord,
+    differences,
+    kill_steps,
+)
+from ftrain.runtime.extensions.checks.earlier_output import stop_watching_reads, watch_reads
 from ftrain.runtime.extensions.checks.step_trace import digest
 from ftrain.testing import verify
 
 SCRIPT = """
 import random, sys, time, torch, torch.distributed as dist, ftrain
 mode = sys.argv[1]
+for name in {"local": ["log", "cache"], "unseeded": ["cache"]}.get(mode, []):
+    open(name, "a").close()
+    open(name).read()
 dist.init_process_group("gloo")
 torch.manual_seed(dist.get_rank())
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
@@ -21,6 +35,9 @@ state.setdefault("ahead", torch.randn(4, 8))
 count = 0
 for step, _ in session.steps():
     count += mode == "local"
+    if mode == "local":
+        with open("log", "a") as log:
+            print(step, file=log)
     loss = model(state["ahead"]).square().mean() * (1 + count // 100)
     state["ahead"], state["time"] = torch.randn(4, 8), time.time()
     (loss + loss * random.random() if mode == "unseeded" else loss).backward()
@@ -62,6 +79,49 @@ def trace(*batches):
         for step, batch in enumerate(batches)
         for after in (False, True)
     ]
+
+
+def test_only_reads_of_what_the_first_runs_steps_wrote_are_noted(tmp_path):
+    times = {"cache": 1, "last.pt": 3, "log": 3, "replaced": 3, "a.pyc": 3, "own": 5, "kernel": 3}
+    for name, time_s in times.items():
+        torch.save(torch.ones(1), name)
+        os.utime(name, (time_s, time_s))
+    watch_reads(VerifyPlan(str(tmp_path), 9, (), first_run_ns=(2 * 10**9, 4 * 10**9)))
+    try:
+        for name in ("cache", "last.pt", "a.pyc", "own"):
+            torch.load(name, weights_only=True)
+        for name, mode in (("log", "a"), ("replaced", "w+")):
+            (tmp_path / name).open(mode).close()
+        os.fdopen(os.dup(0)).close()
+        with pytest.raises(FileNotFoundError):
+            (tmp_path / "missing").read_text()
+    finally:
+        stop_watching_reads()
+    torch.load("kernel", weights_only=True)
+    assert (tmp_path / READS_FILE).read_text() == f"{tmp_path / 'last.pt'}\0"
+
+
+@pytest.mark.parametrize(
+    ("second", "reads", "verdict", "words"),
+    [
+        (trace(*"xyz"), "", "nondeterministic", "between two undisturbed runs the batch"),
+        (trace(*"xyz"), "/a\0/a\0", "inconclusive", "read /a, which the first had written, and"),
+        (trace(*"abc")[2:], "", "inconclusive", "the second run left out steps"),
+        ([], "/a\0/b\0/c\0/d\0", "inconclusive", "read /a, /b, /c and 1 more, which"),
+    ],
+)
+def test_a_second_run_that_differs_names_what_it_read(monkeypatch, second, reads, verdict, words):
+    def launch(runs, number, **_):
+        (folder := runs.scratch / f"run{number}").mkdir()
+        (folder / BEGAN_FILE).touch()
+        if reads and number == 2:
+            (folder / READS_FILE).write_text(reads)
+        return trace(*"abc") if number == 1 else second
+
+    monkeypatch.setattr("ftrain.launch.cli.verify._Runs.launch", launch)
+    result = verify(["train.py"])
+    assert (result.verdict, "Seed" in result.remedy) == (verdict, verdict == "nondeterministic")
+    assert words in result.message
 
 
 def test_recomputed_missing_and_extra_steps_are_compared():
