@@ -173,8 +173,9 @@ class LoopAdapter(ABC):
         lacks_base = self._base and not has_peft and self._attachment.will_resume()
         self._attachment.driver.call.from_checkpoint = bool(self._iteration or lacks_base)
         saving = self._config.checkpoint
-        if self._is_first_rank and (self._loads_own_folder or not saving.load):
-            self._attachment.driver.call.own_checkpoint = tracked(saving.load)
+        found = tracked(saving.load) if self._is_first_rank else None
+        if self._loads_own_folder or (found and found.step < 0):  # not another run's steps
+            self._attachment.driver.call.own_checkpoint = found
         session = self._attachment.session(
             model=model,
             optimizer=optimizer,

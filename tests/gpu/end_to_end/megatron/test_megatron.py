@@ -183,10 +183,10 @@ def iterations(text):
 
 @pytest.mark.end_to_end
 def test_the_exit_for_another_batch_size_is_kept_through_a_failure(tmp_path):
-    base = " ".join(GPT).replace(" --global-batch-size 4", "").replace("-iters 2", "-samples 2")
-    arguments = ["--train-samples", "14", "--step-batch-size-schedule", "0:1 16:2"]
+    base = " ".join(GPT).replace(" --global-batch-size 4", "")
+    arguments = ["--train-iters", "6", "--step-batch-size-schedule", "0:1 16:2"]
     for _ in range(2):
-        printed = torchrun(tmp_path / "plain", 1, PRETRAIN, *base.split(), *arguments)
+        torchrun(tmp_path / "plain", 1, PRETRAIN, *base.split(), *arguments)
     (tmp_path / "die-at-exit").touch()
     with attached(tmp_path, arguments, base=base.split()) as launch:
         finish(launch)
@@ -194,8 +194,7 @@ def test_the_exit_for_another_batch_size_is_kept_through_a_failure(tmp_path):
     assert iterations(rank_logs(launch)) == [1, 2, 3, 4]
     with attached(tmp_path, arguments, base=base.split()) as launch:
         finish(launch)
-    last = iterations(printed)[-1]
-    assert own(tmp_path, last) == own(tmp_path / "plain", last)
+    assert own(tmp_path, 6) == own(tmp_path / "plain", 6)
 
 
 @pytest.mark.end_to_end
