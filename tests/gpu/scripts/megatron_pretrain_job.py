@@ -57,6 +57,17 @@ class StageGenerators(Callback):
         torch.save(states, f"written-{args.rank}.pt")
 
 
+class Shrinking(Callback):
+    """Changes the weights of an interleaved pipeline, which no test resumes without ftrain."""
+
+    def on_train_start(self, context):
+        if args.num_layers_per_virtual_pipeline_stage:
+            for chunk in context.model:
+                for parameter in chunk.parameters():
+                    parameter.data.mul_(0.5)
+            context.optimizer.reload_model_params()
+
+
 class Counting(Callback):
     """Counts the steps twice, and reports that and the program's start time at each start."""
 
@@ -85,5 +96,5 @@ with dying_at_exit():
         datasets,
         ModelType.encoder_or_decoder,
         forward_step,
-        callbacks=[Waiting(), StageGenerators(), Counting()],
+        callbacks=[Waiting(), StageGenerators(), Shrinking(), Counting()],
     )
