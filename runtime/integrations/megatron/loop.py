@@ -207,7 +207,7 @@ class LoopAdapter(ABC):
 
     @property
     def _is_first_rank(self) -> bool:
-        """That rank writes Megatron's tracker, and chooses the state for all."""
+        """Whether this is rank 0, which writes Megatron's tracker and chooses the state."""
         return self._attachment.driver.environment.rank == 0
 
     def _read_tracker(self) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 from pathlib import Path
 
 import torch
@@ -26,7 +25,6 @@ def tracked(folder: str | None) -> OwnCheckpoint | None:
             step = int(tracker.read_text())
         else:
             return OwnCheckpoint()
-    # A failure may have cut the file off, and a converted checkpoint's says "release".
-    except OSError, ValueError, LookupError, RuntimeError, EOFError, pickle.UnpicklingError:
+    except Exception:  # torch has many errors for a cut-off file; the text may be "release"
         return None
     return checkpoint_at(step, Path(folder, f"iter_{step:07d}"), tracker, has_tracker=True)
