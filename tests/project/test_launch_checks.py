@@ -4,7 +4,7 @@ import json
 import traceback
 
 import pytest
-from launch_checks import EXACT_IF_REPEATED, Expected, check_launch
+from launch_checks import EXACT_IF_ENDED, EXACT_IF_REPEATED, Expected, check_launch
 from launching import PATIENT, with_settings
 
 from ftrain.comms.transport.addresses import parse_address
@@ -46,6 +46,8 @@ def test_verdicts(tmp_path):
     both = [incident("exact", 1), incident("unchecked", 0)]
     assert passes(tmp_path, both, checks=EXACT_IF_REPEATED)
     assert not passes(tmp_path, [incident("unchecked", 1)], checks=EXACT_IF_REPEATED)
+    assert passes(tmp_path, [incident("exact", 1), incident("restored", 0)], checks=EXACT_IF_ENDED)
+    assert not passes(tmp_path, [incident("restored", 1)], checks=EXACT_IF_ENDED)
 
 
 def test_skipped_steps_cannot_be_compared(tmp_path):

@@ -14,6 +14,7 @@ from framework_runs import (
     preempted,
     samples,
 )
+from launch_checks import EXACT_IF_ENDED
 
 JOB = "lightning_job.py"
 # An epoch has 13 batches, and a step two.
@@ -58,7 +59,8 @@ def checkpoints(folder):
 # Options that don't affect each other share a run.
 VARIANTS = {
     "validation inside a step": (
-        {"one_cycle": True, "arguments": {"val_check_interval": 5, "precision": "bf16-mixed"}},
+        {"one_cycle": True, "arguments": {"val_check_interval": 5, "precision": "bf16-mixed"}}
+        | {"checks": ["restored", EXACT_IF_ENDED]},
         [["batch", 5], ["epoch_start", 2]],
     ),
     "manual optimization on a stream": (

@@ -15,14 +15,13 @@ from framework_runs import (
     preempted,
     samples,
 )
-from launch_checks import EXACT_IF_REPEATED
+from launch_checks import EXACT_IF_ENDED, EXACT_IF_REPEATED
 from launching import rows
 
 JOB = "huggingface_job.py"
 # An epoch has 7 steps.  Steps 5, 10, 15 and 20 evaluate and save, and begin with a snapshot.
 # These kills go back to the start of an epoch, and to its middle.
 TO_EDGE, TO_MIDDLE = ["accumulation", 8], ["epoch_end", 2]
-# After a kill in an evaluation, no step has ended since the snapshot, so the check says `restored`.
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -71,7 +70,7 @@ def test_a_surviving_trainer_goes_on_and_its_callbacks_see_no_discarded_step(tmp
     kills = [["accumulation", 6], drain, ["accumulation", 17], ["evaluating", 20]]
     tokens = "--nproc-per-node=1", "--local-nodes=2", "--spares=1", "launch.stop_grace_s=600"
     tokens += "recovery.in_place=true", "launch.drain=true", "detection.node_failures_max=0"
-    checks = ["exact", "restored", "exact", "restored"]
+    checks = ["exact", "restored", "exact", "restored"]  # the evaluation's step has not ended
     options = {"in_place": True, "drain": drain, "warm": kills[:2], "checks": checks}
     assert killed(tmp_path, JOB, kills, *tokens, "snapshot.slots=8", **options) == reference[0]
     incidents = [one for one in rows(tmp_path / "run/events.jsonl") if one["kind"] == "incident"]
@@ -104,7 +103,7 @@ VARIANTS = {
     "while it evaluates and saves, grouped by length": (
         {
             "resume": "newest",
-            "checks": ["restored", "exact", "exact"],
+            "checks": [EXACT_IF_ENDED, "exact", "exact"],
             "arguments": {
                 "eval_on_start": True,
                 "load_best_model_at_end": True,
@@ -116,7 +115,7 @@ VARIANTS = {
     "plateau scheduler, bf16 and a loader of its own": (
         {
             "own_loader": True,
-            "checks": ["exact", "restored", EXACT_IF_REPEATED],
+            "checks": ["exact", EXACT_IF_ENDED, EXACT_IF_REPEATED],
             "arguments": {**BY_EPOCH, "lr_scheduler_type": "reduce_lr_on_plateau", "bf16": True},
         },
         [TO_EDGE, ["evaluate", 14], TRAINED],
@@ -164,7 +163,7 @@ def test_a_pause_holds_over_a_restart_and_ends_with_the_launch(tmp_path, referen
     assert killed(run, JOB, [TRAINED], stop_at=2)[0]["steps"] == 2
     assert "the trainer has only paused" in (run / "run/events.jsonl").read_text()
     shutil.copytree(run, smaller)
-    killed(run, JOB, [["evaluate", 5]], stop_at=2, signal_at=16, code=75, checks="restored")
+    killed(run, JOB, [["evaluate", 5]], stop_at=2, signal_at=16, code=75, checks=EXACT_IF_ENDED)
     assert killed(run, JOB, [], stop_at=2, signal_at=16) == reference[0]
 
     killed(smaller, JOB, [], ranks=1, arguments={"num_train_epochs": 1})

@@ -16,10 +16,14 @@ FAILED_FEATURE = re.compile(r"the optional feature (\w+) has failed.*")
 _BUGS = re.compile(
     "(Assertion|Attribute|Index|Key|Name|Type|UnboundLocal|Value|ZeroDivision|Buffer)Error"
 )
+ANY_CHECKS = "any"  # the test judges them itself
 # As an expected verdict: exact if a step is repeated, else unchecked. After a kill at a snapshot,
 # ftrain may go back one update for the check, unless that snapshot's checkpoint is published first.
-ANY_CHECKS = "any"  # the test judges them itself
 EXACT_IF_REPEATED = "exact if repeated"
+# For a kill after a step's last collective: a survivor may or may not end that step before it is
+# stopped. Exact if a step is repeated, else restored.
+EXACT_IF_ENDED = "exact if ended"
+_WITHOUT_A_STEP = {EXACT_IF_REPEATED: "unchecked", EXACT_IF_ENDED: "restored"}
 _INTERRUPTED = ("another failure came first", "the job ended first")
 _INTERRUPTED += ("no repeated step was compared before the ranks ended",)
 
@@ -81,8 +85,8 @@ def check_launch(run_dir, shown, expected, since_s=0.0):
     if (checks := expected.checks) not in (None, ANY_CHECKS):
         right = [checks] * len(verdicts) if isinstance(checks, str) else list(checks)
         for index, steps in enumerate(repeated[: len(right)]):
-            if right[index] == EXACT_IF_REPEATED:
-                right[index] = "exact" if steps else "unchecked"
+            if right[index] in _WITHOUT_A_STEP:
+                right[index] = "exact" if steps else _WITHOUT_A_STEP[right[index]]
         assert verdicts == right, f"the restart check said {verdicts}, not {right}"
     logs = [log for log in run_dir.glob("**/stderr.log") if log.stat().st_mtime >= since_s]
     for text in (shown, *(log.read_text(errors="replace") for log in logs if log.is_file())):

@@ -73,10 +73,11 @@ def test_kills_a_lost_node_and_a_stop_end_as_under_torchrun(pretrained, tmp_path
         stop_in(first, 6)
     with attached(tmp_path, arguments, *nodes) as second:
         finish(second)
-    at_start, after_one_update, (source, _, check) = restores(first)
+    at_start, after_one_update, (source, step, check) = restores(first)
     assert at_start[:2] == ("memory", 0)  # no step was there to repeat
     assert after_one_update == ("parity", 1, "restored")
-    assert (source, check) == ("memory", "exact")
+    # The kill races with the snapshot of step 4, from which no step is repeated.
+    assert (source, check) == ("memory", "restored" if step == 4 else "exact")
     assert [one["check"] for one in second.events("resume")] == ["restored"]
     assert metrics(rank_logs(second)) == metrics(printed)
     expected = own(tmp_path / "plain", 8)
