@@ -234,6 +234,7 @@ class RecoveryConfig:
     check: str = "warn"  # if a repeated step differs from its first run: warn | stop | off
     skip_init: bool = True  # a restart doesn't initialize the weights that it restores
     keep: tuple[str, ...] = ()  # further state to save: ClassName.attribute | module:variable
+    ignore: tuple[str, ...] = ()  # harmless values, named in the same way: not saved, not checked
     in_place: bool = False  # surviving ranks keep their processes
     checkfree: bool = False  # rebuild a lost stage from its neighbours
     plus: bool = False  # CheckFree+: also the first and the last stage

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from ftrain.runtime.extensions.replicas.identity import replica_group
     from ftrain.runtime.integrations.attach import attach
     from ftrain.runtime.session import Session
-    from ftrain.runtime.state.user.kept import keep
+    from ftrain.runtime.state.user.kept import ignore, keep
     from ftrain.runtime.step.monitor.allow_idle import allow_idle
 
 __all__ = [
@@ -68,6 +68,7 @@ __all__ = [
     "attach",
     "attempt",
     "cached",
+    "ignore",
     "keep",
     "replica_group",
 ]
@@ -80,6 +81,7 @@ _LAZY = {
     "attach": "integrations.attach",
     "attempt": "base.attempts",
     "cached": "extensions.fast_restart.cache.cached",
+    "ignore": "state.user.kept",
     "keep": "state.user.kept",
     "Pipeline": "extensions.pipeline.module",
     "replica_group": "extensions.replicas.identity",

@@ -594,14 +594,17 @@ def _check_accumulation(config: FtrainConfig) -> None:
 
 
 def _check_recovery(config: FtrainConfig) -> None:
-    for entry in config.recovery.keep:
+    keys = {"keep": config.recovery.keep, "ignore": config.recovery.ignore}
+    for key, entry in ((key, entry) for key, entries in keys.items() for entry in entries):
         owner, _, name = entry.rpartition(":" if ":" in entry else ".")
         parts = owner.split(".") if ":" in entry else [owner]
         if not all(map(str.isidentifier, (*parts, name))):
             raise ConfigError(
-                f"recovery.keep has '{entry}': write ClassName.attribute, such as "
+                f"recovery.{key} has '{entry}': write ClassName.attribute, such as "
                 "MyCallback.count, or module:variable, such as __main__:best"
             )
+        if key == "keep" and entry in config.recovery.ignore:
+            raise ConfigError(f"recovery.keep and recovery.ignore both have '{entry}': remove one")
     if config.recovery.plus and not config.recovery.checkfree:
         raise ConfigError("recovery.plus needs recovery.checkfree: write recovery=checkfree_plus")
     if config.recovery.rebuild != "average" and not config.recovery.checkfree:

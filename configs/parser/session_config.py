@@ -38,6 +38,7 @@ STANDALONE_KEYS = frozenset(
         "checkpoint.data_stage",
         "checkpoint.override_hyperparameters",
         "snapshot.chunk_bytes",
+        "recovery.ignore",
         "recovery.keep",
         "numerics.enabled",
         "events.bytes_max",

@@ -1,6 +1,7 @@
 check: warn  # if a repeated step differs from its first run: warn | stop | off
 skip_init: true  # a restart doesn't initialize the weights that it restores
 keep: []  # further state to save: ClassName.attribute | module:variable
+ignore: []  # harmless values, named in the same way: not saved, not checked
 in_place: false  # surviving ranks keep their processes, and only the others start anew
 checkfree: false  # rebuild a lost pipeline stage from its neighbours, which is approximate
 plus: false  # CheckFree+: also the first and the last stage

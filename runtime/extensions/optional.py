@@ -26,7 +26,10 @@ _OF_FEATURES = {
     ),
     catalog.SKIP_INIT.key: (f"{_SKIPPING}.observer",),
     catalog.SPIKES.key: (f"{_PACKAGE}.numerics.spikes",),
-    catalog.UNSAVED_VALUES.key: (f"{_PACKAGE}.checks.unsaved.check",),
+    catalog.UNSAVED_VALUES.key: (
+        f"{_PACKAGE}.checks.unsaved.check",
+        f"{_PACKAGE}.checks.unsaved.set_up",
+    ),
 }
 REPLICA_GROUPS = f"{_PACKAGE}.replicas.choice"
 PIPELINES = f"{_PACKAGE}.pipeline.observer"

@@ -520,8 +520,10 @@ class StepDriver:
         self._attribute_state()  # finds what has changed since the newest snapshot
         if self.position is None or not self.position.rewindable_by_replay:
             return "its data can't be rewound"
-        unsaved = self.lifecycle.run.unsaved_names
-        return f"{unsaved[0]} is not saved" if unsaved else ""
+        run = self.lifecycle.run
+        if run.unsaved_names:
+            return f"{run.unsaved_names[0]} is not saved"
+        return next((f"{name} is not kept" for name in run.found.subjects), "")
 
     def flags(self) -> list[object]:
         """The attributes being saved.  An earlier snapshot lacks one that began to change later."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableMapping
 from types import FrameType
 from typing import Any
 
@@ -95,6 +95,16 @@ def global_variables(frame: FrameType) -> dict[str, Any]:
 def local_variables(frame: FrameType) -> dict[str, Any]:
     """A copy of the frame's local variables."""
     return dict(frame.f_locals)
+
+
+def live_variables(scope: str) -> MutableMapping[str, Any] | None:
+    """The variables of a ``scope`` of the script's stack, to read and assign; else None."""
+    for frame in script_frames():
+        if module_name(frame) == scope:
+            return frame.f_globals
+        if is_function(frame) and local_scope(frame) == scope:
+            return frame.f_locals
+    return None
 
 
 def local_names(frame: FrameType) -> tuple[str, ...]:

@@ -20,6 +20,7 @@ import re
 import sys
 import time
 from functools import lru_cache
+from pathlib import PurePath
 from typing import ClassVar
 
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
@@ -460,6 +461,15 @@ class Rules:
     # Manual: names.md, "Is not saved".
     CLOCK_ATTRIBUTE = re.compile("time|clock|start|began|begin|last|deadline|t0", re.IGNORECASE)
 
+    # A text that is a file's path.  A value with one is not saved unless the script keeps it.
+    # Too wide: a restart resets the value, with a warning.
+    # Too narrow: a branch of the run gets the original's paths, and may delete its files.
+    # Manual: names.md, "Is a path".
+    PATH = re.compile(
+        r"(/|~/|\.\.?/|\w+://).+|\S*(/|/\S*[-_])\d+/?"
+        r"|\S+\.(pth?|ckpt|bin|safetensors|pkl|np[yz]|h5|tar|zip|jsonl?|txt|csv|log)"
+    )
+
     # The attributes that lead from a loader to those of its parts whose state is saved, and the
     # lists of such parts.  Datasets, samplers and loaders are found under any name.
     # Too wide: another object's state is saved with the data position.
@@ -638,6 +648,7 @@ class StartGuesses:
 
 # ---- Rules that combine several lists
 
+_PATH_LENGTH_MAX = 512
 _HARMLESS_SETTINGS = (
     Rules.LOGGING_SETTINGS
     | Rules.EVALUATING_SETTINGS
@@ -664,6 +675,13 @@ def is_set_up_function(name: str) -> bool:
     starts_run = name_words & Rules.START_WORDS and name_words & Rules.RUN_WORDS
     is_start_hook = starts_run and not name_words & Rules.STEP_WORDS
     return bool(name_words & Rules.SET_UP_WORDS or is_start_hook)
+
+
+def is_path(value: object) -> bool:
+    """Whether ``value`` is a path object, or a text in the form of a path."""
+    if type(value) is str:
+        return len(value) <= _PATH_LENGTH_MAX and bool(Rules.PATH.fullmatch(value))
+    return issubclass(type(value), PurePath)
 
 
 def is_near_now(seconds: float) -> bool:

@@ -82,6 +82,7 @@ class HeldObject:
     layer: Module
     attribute: str
     path: str  # an expression for the value, which starts with the name of the layer's class
+    steps: tuple[Any, ...] = ()  # from ``attribute`` on: names, and containers' keys in tuples
 
 
 @dataclass(slots=True)
@@ -140,6 +141,11 @@ class Look:
         ``session.state``.
         """
         return id(value) in self.saved or id(value) in self.data or id(value) in self.user
+
+    def own_key(self, key: Key) -> Key:
+        """Return ``key`` with the id of a held object in the place of that object's label."""
+        held = self.held_objects.get(key[0]) if key in self.held else None
+        return key if held is None else (id(held.value), key[1])
 
     def add_owner(self, owner: Owner) -> list[tuple[str, Any]]:
         """Add the object ``owner.value`` and its attributes to this collection.

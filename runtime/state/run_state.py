@@ -51,6 +51,7 @@ from ftrain.runtime.state.seeding import regrouping
 from ftrain.runtime.state.start_code import STATE_KEY as START_CODE
 from ftrain.runtime.state.start_code import StartCode
 from ftrain.runtime.state.training_state import TrainingState
+from ftrain.runtime.state.user.found import FoundValues
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.user.user_state import ValueCheck
 
@@ -87,6 +88,7 @@ class RunState:
         left: how the script leaves its loop at this boundary (``step/loop_marks.py``).
         unsaved_optimizer: a phrase that names the first unregistered optimizer that has stepped.
         unsaved_names: the names of values that carry over between steps, but are in no snapshot.
+        found: the values that carry over between steps, and that ftrain saves unasked.
         reset_names: the names of unsaved values that each step changes and then resets.
         described: the result of the newest full :meth:`describe`, until the state changes.
     """
@@ -105,6 +107,7 @@ class RunState:
         self.data = data
         self.dataset = DatasetWatch(data, training.objects, data_stage)
         self.user: dict[str, Any] = {}
+        self.found = FoundValues()
 
         # The run's limits, and the record of how resizes have moved them.
         self.total_steps = total_steps
@@ -308,6 +311,10 @@ class RunState:
         kept = KEPT.state()
         if kept:
             small["kept"] = Named(kept, "ftrain.keep()", self._check)
+            small["origin"] = KEPT.origin
+        found = self.found.state()
+        if found:
+            small["found"] = found
         shapes = SHAPES.state()
         if shapes:
             small["compiled_shapes"] = shapes
@@ -557,7 +564,8 @@ class RunState:
         # The dict is changed in place, because the script may hold a reference to it.
         self.user.clear()
         self.user.update(small.get("session.state", {}))
-        KEPT.load(small.get("kept", {}), self.training.device)
+        KEPT.load(small.get("kept", {}), self.training.device, small.get("origin", ()))
+        self.found.load(small.get("found", {}), self.training.device)
 
     def _load_position(self, small: Mapping[str, Any]) -> None:
         """Set :attr:`step` and :attr:`updates` from ``small``, and tell the loss check the step.

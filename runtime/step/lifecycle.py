@@ -342,7 +342,8 @@ class StepLifecycle:
             return
         self._status.stage = BETWEEN_STEPS
         run.seeding.observe(self.skips.source())
-        self._warn_if_any(KEPT.start(resumed=run.random is not None and run.step > 0))
+        resumed = run.random is not None and run.step > 0
+        self._warn_if_any(KEPT.start(resumed=resumed, found=run.found.restored_names))
         run.training.hyperparameters.keep_edits(last=True)
         run.seeding.observe_kept()
         self._warn_if_any(run.training.end_set_up())

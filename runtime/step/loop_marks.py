@@ -107,5 +107,6 @@ class LoopMarks:
     def _still_holds(self, exits: LoopExits, mark: Mark) -> bool | None:
         # Starting the run restores the kept variables, which the condition may read.
         self._lifecycle.start()
-        kept = {name for _, name in KEPT.names}
+        kept = {name for _, name in KEPT.names - KEPT.ignored}
+        kept |= self._lifecycle.run.found.restored_names
         return still_holds(exits, mark.condition, mark.indices, kept)

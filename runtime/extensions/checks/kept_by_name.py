@@ -1,5 +1,5 @@
-"""Tells :func:`ftrain.keep` where the loop is, and applies ``recovery.keep``, its form for a
-program that can't be edited."""
+"""Tells :func:`ftrain.keep` where the loop is, and applies ``recovery.keep`` and
+``recovery.ignore``, the forms of the calls for a program that can't be edited."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ from ftrain.runtime.script.look import Look
 from ftrain.runtime.script.objects import is_atom
 from ftrain.runtime.script.put_back import HeldValue
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.user.kept import KEPT, Place
+from ftrain.runtime.state.user.kept import KEPT, Place, Use
+from ftrain.runtime.state.user.origin import origin_of
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepControl
 
@@ -44,15 +45,21 @@ class KeptByName(StepObserver):
     def __init__(self, lifecycle: StepControl) -> None:
         super().__init__(lifecycle)
         self._control = weakref.ref(lifecycle)  # a Session that is never closed may be freed
-        self._entries = self._generation.environment.config.recovery.keep
+        config = self._generation.environment.config.recovery
+        entries = {Use.KEEP: config.keep, Use.IGNORE: config.ignore}
+        self._entries = {use: of_use for use, of_use in entries.items() if of_use}
+
+    def before_restore(self) -> None:
+        """Say which run this is."""
+        KEPT.origin = origin_of(self._generation.backend.run_dir, sys.argv[1:])
 
     def restored(self) -> None:
         """Keep what exists already."""
         run = self._run
         KEPT.reenters = run.epoch_random is not None or run.data.index > 0 or not run.data.epoch
         KEPT.in_step = partial(_is_in_step, self._control)
-        if self._entries:
-            keep_by_name(self._entries, _roots(run))
+        for use, entries in self._entries.items():
+            keep_by_name(entries, use, _roots(run))
             KEPT.before_start = self._require_all
 
     def before_batch(self) -> None:
@@ -73,18 +80,20 @@ class KeptByName(StepObserver):
         holders = (one.value for one in look.held_objects.values())
         further = [*(one.value for one in look.owners.values()), *reach.objects, *holders]
         look.modules |= reach.modules
-        if problems := keep_by_name(self._entries, _roots(run), further, look):
-            rank = self._generation.environment.rank
-            raise ConfigError(f"recovery.keep, on rank {rank}: {'; '.join(problems)}")
+        for use, entries in self._entries.items():
+            if problems := keep_by_name(entries, use, _roots(run), further, look):
+                rank = self._generation.environment.rank
+                raise ConfigError(f"recovery.{use}, on rank {rank}: {'; '.join(problems)}")
 
 
 def keep_by_name(
     entries: Sequence[str],
+    use: Use,
     roots: Iterable[Any],
     further: Iterable[Any] = (),
     look: Look | None = None,
 ) -> list[str]:
-    """Keep what the entries name; returns a message for each entry that matches nothing.
+    """Keep or ignore what the entries name; returns a message for each entry that matches nothing.
 
     Searches what ``roots`` lead to, the ``further`` objects, and the stack's variables in ``look``.
     """
@@ -92,10 +101,10 @@ def keep_by_name(
     for entry in entries:
         if ":" in entry:
             module, variable = entry.split(":")
-            problem = _keep_variable(module, variable, objects, look or Look())
+            problem = _keep_variable(module, variable, objects, look or Look(), use)
         else:
             kind, attribute = entry.split(".")
-            problem = _keep_attribute(kind, attribute, objects, look or Look())
+            problem = _keep_attribute(kind, attribute, objects, look or Look(), use)
         problems += [f"'{entry}' {problem}"] if problem else []
     return problems
 
@@ -104,35 +113,36 @@ def _is_in_step(control: weakref.ref[StepControl]) -> bool:
     return (lifecycle := control()) is not None and lifecycle.in_step_body
 
 
-def _keep_variable(name: str, variable: str, objects: list[Any], look: Look) -> str:
+def _keep_variable(name: str, variable: str, objects: list[Any], look: Look, use: Use) -> str:
     if (module := sys.modules.get(name)) is None:
         return (
             f"names no imported module{nearest(name, tuple(sys.modules))}: give the name that the "
             "program imports, or __main__ for the script"
         )
     if variable in vars(module):
-        KEPT.add_global(name, vars(module), variable)
-    elif not _keep_local(name, variable, objects, look):
+        KEPT.add_global(name, vars(module), variable, use)
+    elif not _keep_local(name, variable, objects, look, use):
         return (
             f"names no global variable of {name}{nearest(variable, tuple(vars(module)))}, and none "
             "in a closure: give one that is assigned before the first step. A variable of the "
-            "function with the loop needs ftrain.keep()"
+            f"function with the loop needs ftrain.{use}()"
         )
     return ""
 
 
-def _keep_local(module: str, name: str, objects: list[Any], look: Look) -> bool:
+def _keep_local(module: str, name: str, objects: list[Any], look: Look, use: Use) -> bool:
     """Keep a local or closure variable; returns whether it was found."""
     functions = [one for one in objects if type(one) is FunctionType and one.__module__ == module]
     if closures := [one for one in functions if name in closure_cells(one)]:
         for function in closures:
-            KEPT.add_closure(function, name)
+            KEPT.add_closure(function, name, use)
         return True
     # A function that waits for its trainer assigns nothing, but its objects may change.
     scopes = [one.scope for one in look.loops if one.scope.startswith(f"{module}:")]
     found = [s for s in scopes if look.has_trainer and not is_atom(look.values.get((s, name)))]
     for scope in found:
-        KEPT.add_variable(f"{scope}.{name}", _in_place((scope, name), look.values[scope, name]))
+        place = _in_place((scope, name), look.values[scope, name])
+        KEPT.add_variable(f"{scope}.{name}", place, use)
     return bool(found) or any((scope, name) in KEPT.names for scope in scopes)
 
 
@@ -140,7 +150,7 @@ def _in_place(name: tuple[str, str], value: Any) -> Place:
     return Place(name, lambda: value, lambda saved: HeldValue(value).refill(value, saved))
 
 
-def _keep_attribute(kind: str, name: str, objects: list[Any], look: Look) -> str:
+def _keep_attribute(kind: str, name: str, objects: list[Any], look: Look, use: Use) -> str:
     owners = [one for one in objects if kind in _class_names(one)]
     if not owners:
         known = sorted({known for one in objects for known in _class_names(one)})
@@ -165,7 +175,7 @@ def _keep_attribute(kind: str, name: str, objects: list[Any], look: Look) -> str
         found = inspect.getattr_static(owner, name, None)
         if isinstance(found, FunctionType) or (isinstance(found, property) and not found.fset):
             return "is a function or a read-only property: give the attribute that holds the value"
-        KEPT.add_attributes(owner, (name,), exist=False)
+        KEPT.add_attributes(owner, (name,), exist=False, use=use)
     return ""
 
 

@@ -17,6 +17,7 @@ The warnings about unsaved state use this.  It connects the source to the live v
 from __future__ import annotations
 
 import ast
+import signal
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -189,6 +190,15 @@ class ScriptAnalysis:
         sources = self.influence.sources_of(name)
         unbound = (source for source in sources if source not in self.program.bindings)
         return CLOCK in sources or any(names_time(variable) for _, variable in unbound)
+
+    def follows_process(self, name: Name) -> bool:
+        """Whether the clock or a signal's handler decides the value of ``name``."""
+        sources = self.influence.direct_sources(name)
+        return CLOCK in sources or any((one, "<runs>") in sources for one in _signal_handlers())
+
+    def takes_from(self, name: Name | None) -> bool:
+        """Whether a step asks the queue or iterator ``name`` for an item."""
+        return any(name in level.advanced for level in self.levels[:1])
 
     def may_use(self, held: HeldObject) -> bool:
         """Whether training may use ``held``, a library's object in an attribute of a model's layer.
@@ -399,6 +409,16 @@ def _library_uses(owner: Owner, attribute: str) -> bool:
     methods = (member for members in inherited for member in members.values())
     names = (method.__code__.co_names for method in methods if type(method) is FunctionType)
     return any(attribute in known for known in (*inherited, *names))
+
+
+def _signal_handlers() -> Iterator[str]:
+    """Yields the scope keys of the functions that handle signals, also behind a wrapper."""
+    pending = list(map(signal.getsignal, signal.valid_signals()))
+    for handler in pending:
+        if type(handler) is FunctionType:
+            yield own_scope(handler)
+        elif type(handler) is MethodType or type(handler) is partial:
+            pending += parts_of_code(handler).values()
 
 
 def _yields(scope: Scope) -> bool:

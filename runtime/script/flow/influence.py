@@ -33,8 +33,9 @@ from ftrain.runtime.script.flow.program import (
 from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.script.syntax import chain, last_name
 
-# The nodes of the graph that are not variables.  Flows end in the first two, and begin in the rest.
+# The graph's nodes that are not variables.  Flows end in the first three, and begin in the rest.
 _EFFECT: Name = ("", "effect")
+LIBRARY_CALL: Name = ("", "call whose result is unused")
 _EFFECT_IN_LOGGER: Name = ("", "effect in a logging function")
 CLOCK: Name = ("", "clock")
 _PROCESS: Name = ("", "process")
@@ -159,6 +160,32 @@ class Influence:
         """
         return _reachable([name], self._sources, self._logger_sources)
 
+    def direct_sources(self, name: Name) -> set[Name]:
+        """Returns what ``name`` is computed from or assigned under, through variables and results.
+
+        Unlike :meth:`sources_of`, it leaves out why the loop or function around that code runs.
+        The function itself is in the result, as ``(its key, "<runs>")``.
+        """
+        reached, pending = {name}, [name]
+        for one in pending:
+            new_names = self._sources.get(one, set()) - reached
+            reached |= new_names
+            pending += (new for new in new_names if new[1][0] != "<" or new[1] == "<result>")
+        return reached
+
+    def guarded_by(self, name: Name) -> set[Name]:
+        """Returns the names that are written under a condition on ``name``, if ``name`` is too.
+
+        After ``if shard != current: file, current = open(shard), shard``, the variable ``current``
+        guards ``file``.  The result has :data:`LIBRARY_CALL` if it guards a call for its effect.
+        """
+        gates, found = {name}, set[Name]()
+        while new_names := {k for k, v in self._sources.items() if v & gates} - found:
+            found |= new_names
+            gates |= {one for one in new_names if one[1] == "<runs>"}
+        found -= self._assigned.get(name, set())
+        return found - {name} if name in found else set()
+
     # ---- Statements.  `control` has the names that decide whether they run.
 
     def _block(self, body: Iterable[ast.stmt], control: set[Name]) -> None:
@@ -281,6 +308,7 @@ class Influence:
             self._write_into(node.args[0], read)
         elif not (harmless or callees or self._judge.is_logging_function(self._scope.name)):
             self._effect(read)
+            self._sources[LIBRARY_CALL] |= control
 
     # ---- Expressions
 

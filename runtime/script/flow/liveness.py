@@ -50,7 +50,7 @@ class Accesses:
     updated: set[Name] = field(default_factory=set)
     touched: set[Name] = field(default_factory=set)
 
-    # These iterators are passed to next(): on at least one path, and on every path.
+    # These iterators or queues are asked for an item: on at least one path, and on every path.
     advanced: set[Name] = field(default_factory=set)
     always_advanced: set[Name] = field(default_factory=set)
 
@@ -303,6 +303,8 @@ class Liveness:
             names = self._program.names(node.args[0], scope)
             seen.advanced.update(names)
             seen.always_advanced.update(names)
+        if isinstance(function, ast.Attribute) and name in ("get", "get_nowait"):
+            seen.advanced.update(self._program.names(function.value, scope))
         if name in self._models or is_self(function):
             seen.then(self.of_forward())
         else:

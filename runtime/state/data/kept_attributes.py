@@ -45,6 +45,7 @@ class KeptAttributes:
             for name, part in (self._parts.items() if held else ())
             for key, value in getattr(part, "__dict__", {}).items()
             if (id(part), key) in KEPT.names or (type(value) in (list, dict) and id(value) in held)
+            if (id(part), key) not in KEPT.ignored
         ]
         self.in_workers = [name for name in names if name.startswith(self._copied)]
         self.in_rank = [name for name in names if name not in self.in_workers]

@@ -18,9 +18,10 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, KeysView, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass
+from enum import StrEnum
 from functools import partial, reduce
 from types import FunctionType, ModuleType
 from typing import Any
@@ -38,7 +39,9 @@ from ftrain.runtime.script.functions import (
     is_set_by_class,
     mentioned_names,
 )
+from ftrain.runtime.script.handles import is_handle
 from ftrain.runtime.script.lazy_imports import is_unresolved, resolved
+from ftrain.runtime.script.objects import is_atom
 from ftrain.runtime.script.put_back import HeldValue
 from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import generator_digest, is_generator
@@ -49,9 +52,11 @@ from ftrain.runtime.state.user.kept_objects import (
     is_kept_in_parts,
     kept_parts,
 )
+from ftrain.runtime.state.user.origin import foreign_keys
 
 _MISSING = object()
 _STATE, _PARTS = "state_dict()", "vars()"  # the only key of a dict that stands for an object
+_HANDLE = "handle()"
 _NUMBERINGS = "#"  # the key of an entry that is no value
 _OF_OBJECT = re.compile(r"(.*)#(\d+)\.(.*)")
 
@@ -73,14 +78,42 @@ def keep(owner: Any, /, *attributes: str) -> None:
     Raises:
         SessionError: the arguments have neither form, or name something that does not exist.
     """
+    _declare(owner, attributes, Use.KEEP)
+
+
+def ignore(owner: Any, /, *attributes: str) -> None:
+    """Declare variables or attributes harmless: training does not depend on their earlier values.
+
+    ::
+
+        ftrain.ignore(lambda: (tokens_since_log, began))
+        ftrain.ignore(self, "is_profiling")
+
+    ftrain then neither saves them nor warns of them, and the restart check does not compare them.
+    A restarted script starts them anew.  Call it as you would call :func:`keep`.
+
+    Raises:
+        SessionError: the arguments have neither form, or name something that does not exist.
+    """
+    _declare(owner, attributes, Use.IGNORE)
+
+
+class Use(StrEnum):
+    """What the script asks for.  It is the name of the call, and of the key in ``recovery``."""
+
+    KEEP = "keep"
+    IGNORE = "ignore"
+
+
+def _declare(owner: Any, attributes: tuple[str, ...], use: Use) -> None:
     if attributes:
-        KEPT.add_attributes(owner, attributes)
+        KEPT.add_attributes(owner, attributes, use=use)
     elif isinstance(owner, FunctionType) and (closure_cells(owner) or mentioned_names(owner)):
-        KEPT.add_variables(owner)
+        KEPT.add_variables(owner, use)
     else:
         raise SessionError(
-            "ftrain.keep() needs variables in a lambda, as in ftrain.keep(lambda: (best, count)), "
-            'or an object and names of its attributes, as in ftrain.keep(self, "count")'
+            f"ftrain.{use}() needs variables in a lambda, as in ftrain.{use}(lambda: (best, "
+            f'count)), or an object and names of its attributes, as in ftrain.{use}(self, "count")'
         )
 
 
@@ -106,11 +139,16 @@ class Kept:
         # Each kept name is paired with its object's id, or with its variable's scope.  Names whose
         # value is kept in parts are left out.
         self.names: set[tuple[object, str]] = set()
+        # The names that were given to :func:`ignore`.  They are among ``names`` too, because no
+        # check looks at either kind.  Each has its place, and for an attribute its object.
+        self._ignored: dict[tuple[object, str], tuple[Place, Reference | None]] = {}
         self.before_start: Callable[[], None] = lambda: None  # may keep further values
         self.device: torch.device | None = None
         self.reenters = True  # the start of the restored epoch runs a second time
         self.in_step: Callable[[], bool] = lambda: False
         self.set_up_digests: dict[str, int] = {}  # of kept generators, before any restore
+        self.origin: list[int] = []  # of this run, which tells a branch from it (``origin.py``)
+        self._foreign: list[str] = []  # the keys of values that a branch has not inherited
         self._variables: dict[str, Place] = {}
         self._cells: dict[str, Reference] = {}  # of local variables that were kept during training
         self._objects: dict[str, Instances] = defaultdict(Instances)  # by the name of their class
@@ -119,7 +157,14 @@ class Kept:
         self._started = False
         self._batches = 0  # since the newest restore
 
-    def add_attributes(self, owner: Any, names: tuple[str, ...], *, exist: bool = True) -> None:
+    @property
+    def ignored(self) -> KeysView[tuple[object, str]]:
+        """Those of :attr:`names` that are declared harmless, and so are not saved."""
+        return self._ignored.keys()
+
+    def add_attributes(
+        self, owner: Any, names: tuple[str, ...], *, exist: bool = True, use: Use = Use.KEEP
+    ) -> None:
         """Keep the attributes ``names`` of ``owner``, and assign any restored values to them.
 
         Raises SessionError for an attribute that ``owner`` lacks and its class never sets.  Pass
@@ -132,10 +177,15 @@ class Kept:
                 and (hasattr(owner, name) or not exist or is_set_by_class(type(owner), name))
             ):
                 raise SessionError(
-                    f"ftrain.keep(): this {kind} has no attribute {name!r}: pass the attribute's "
+                    f"ftrain.{use}(): this {kind} has no attribute {name!r}: pass the attribute's "
                     "name, after its first value was set"
                 )
         self._drop_unused()
+        if use is Use.IGNORE:
+            holder = Reference(owner)
+            for name in names:
+                self._ignore(_attribute((id(owner), name), holder, name), holder)
+            return
         batch = self._batches if self._started else None
         instance = self._objects[kind].add(owner, batch, in_step=self.in_step())
         instance.names += (name for name in names if name not in instance.names)
@@ -143,7 +193,7 @@ class Kept:
             for key, place in _places_of(kind, one):
                 self._add(key, place)
 
-    def add_variables(self, function: FunctionType) -> None:
+    def add_variables(self, function: FunctionType, use: Use = Use.KEEP) -> None:
         """Keep the global and closure variables that ``function`` refers to, without calling it.
 
         ``function`` is the lambda in ``keep(lambda: (best, count))``.  Raises SessionError if it
@@ -153,22 +203,22 @@ class Kept:
         for name in mentioned_names(function):
             if name not in variables:
                 raise SessionError(
-                    f"ftrain.keep(): there is no variable {name!r}: list only variables in the "
-                    'lambda, after their first assignment; for an attribute use keep(obj, "name")'
+                    f"ftrain.{use}(): there is no variable {name!r}: list only variables in the "
+                    f'lambda, after their first assignment; for an attribute use {use}(obj, "name")'
                 )
         for name in mentioned_names(function):
-            self.add_global(str(function.__module__), variables, name)
+            self.add_global(str(function.__module__), variables, name, use)
         for name in closure_cells(function):
-            self.add_closure(function, name)
+            self.add_closure(function, name, use)
 
-    def add_global(self, module: str, variables: dict[str, Any], name: str) -> None:
+    def add_global(self, module: str, variables: dict[str, Any], name: str, use: Use) -> None:
         """Keep the global ``name`` of ``module``, whose dict of globals is ``variables``."""
         if is_unresolved(variables.get(name)):
             variables[name] = resolved(variables[name])
         access = partial(variables.__getitem__, name), partial(variables.__setitem__, name)
-        self.add_variable(f"{module}:{name}", Place((module, name), *access))
+        self.add_variable(f"{module}:{name}", Place((module, name), *access), use)
 
-    def add_closure(self, function: FunctionType, name: str) -> None:
+    def add_closure(self, function: FunctionType, name: str, use: Use) -> None:
         """Keep the local variable ``name``, which ``function`` has in its closure.
 
         If this is called after the training loop has started, the variable is forgotten again once
@@ -179,14 +229,27 @@ class Kept:
         cell = closure_cells(function)[name]
         holder: Callable[[], Any] = partial(lambda one: one, cell)
         # Such a variable ends with its function's call, as the sum over one epoch does.
-        if self._started:
+        if self._started and use is Use.KEEP:
             holder = self._cells[key] = Reference(cell)
-        self.add_variable(key, _attribute((scope, name), holder, "cell_contents"))
+        self.add_variable(key, _attribute((scope, name), holder, "cell_contents"), use)
 
-    def add_variable(self, key: str, place: Place) -> None:
+    def add_variable(self, key: str, place: Place, use: Use) -> None:
         """Keep the variable at ``place`` under ``key``, and assign its restored value, if any."""
-        self._variables[key] = place
-        self._add(key, place)
+        if use is Use.IGNORE:
+            self._ignore(place, None)
+        else:
+            self._variables[key] = place
+            self._add(key, place)
+
+    def _ignore(self, place: Place, holder: Reference | None) -> None:
+        self._ignored[place.name] = place, holder
+        self.names.add(place.name)
+
+    def decides(self, name: tuple[object, str]) -> bool:
+        """Whether ``name`` is ignored, or is kept and has a value in the restored snapshot."""
+        places = self._places().items() if name in self.names else ()
+        keys = (key for key, place in places if place.name == name)
+        return name in self._ignored or any(key in self._loaded for key in keys)
 
     def has_restored(self, owner: Any, name: str) -> bool:
         """Whether a restored value is pending for attribute ``name`` of an object like ``owner``.
@@ -201,9 +264,11 @@ class Kept:
 
         Callers use the ids to recognize objects that are saved already.  ``arrays=False`` also
         leaves out tensors and NumPy arrays: a restore replaces them instead of writing into them,
-        so other references to them are not restored.
+        so other references to them are not restored.  The ignored values count as kept.
         """
-        values = (one for one in map(_value, self._places().values()) if not is_kept_in_parts(one))
+        values = [one for one in map(_value, self._places().values()) if not is_kept_in_parts(one)]
+        ignored = (_value(place) for place, _ in self._ignored.values())
+        values += (one for one in ignored if not is_atom(one))
         return [
             id(v) for v in values if arrays or not issubclass(type(v), torch.Tensor | np.ndarray)
         ]
@@ -229,6 +294,7 @@ class Kept:
 
         - An object with a ``state_dict`` appears as ``{"state_dict()": its state}``.
         - An object that is kept in parts appears as ``{"vars()": its attributes}``.
+        - A handle, such as a future, appears as ``{"handle()": None}``.  A restore skips it.
         - Pending values that the script has not kept yet are included, so that they are not lost.
         - The extra key ``"#"``, if present, records the numbering of the objects.
         """
@@ -236,7 +302,9 @@ class Kept:
         for key, place in self._places().items():
             if (value := _value(place)) is _MISSING:
                 continue
-            if has_state(type(value)):
+            if is_handle(value):
+                value = {_HANDLE: None}
+            elif has_state(type(value)):
                 value = {_STATE: value.state_dict()}
             elif is_kept_in_parts(value):
                 parts = {path: part for path, _, _, part in kept_parts(value)}
@@ -245,14 +313,18 @@ class Kept:
         numberings = {k: asdict(one.numbering) for k, one in self._objects.items() if one.numbering}
         return values | {_NUMBERINGS: json.dumps(numberings)} if numberings else values
 
-    def load(self, values: Mapping[str, Any], device: torch.device) -> None:
+    def load(
+        self, values: Mapping[str, Any], device: torch.device, origin: Sequence[int] = ()
+    ) -> None:
         """Assign ``values``, a saved result of :meth:`state`, to the kept variables and attributes.
 
         The live objects are first matched with the saved ones.  Before the training loop, the
         values stay pending: set-up code may overwrite them, so :meth:`start` assigns them again.
-        ``device`` is used to decode their tensors.
+        ``device`` is used to decode their tensors.  ``origin`` is the saved run's :attr:`origin`.
         """
-        self._loaded, self.device, self._batches = dict(values), device, 0
+        self._foreign = foreign_keys(values, origin, self.origin)
+        self._loaded = {key: one for key, one in values.items() if key not in self._foreign}
+        self.device, self._batches = device, 0
         numberings = json.loads(self._loaded.pop(_NUMBERINGS, "{}"))
         numbers: dict[str, set[int]] = defaultdict(set)
         for found in filter(None, map(_OF_OBJECT.fullmatch, self._loaded)):
@@ -264,12 +336,12 @@ class Kept:
             self._match(kind)
         self._set_all(self._loaded)
 
-    def start(self, *, resumed: bool) -> str:
+    def start(self, *, resumed: bool, found: Container[str] = ()) -> str:
         """Assign the pending values as the training loop begins, and return a warning or "".
 
         The warning names the kept values that the restored snapshot lacks.  The result is "" if it
         lacks none, if ``resumed`` is False (a new run), or if this process has started the loop
-        before.
+        before.  ``found`` has the names of the values that the saved run has saved unasked.
         """
         self.before_start()
         # If the loop has started before, this is a recovery in place.
@@ -279,16 +351,20 @@ class Kept:
             place.name[1]
             for key, place in self._places().items()
             if resumed and key not in self._restored and _value(place) is not _MISSING
-            if place.name[0] not in replaced
+            if place.name[0] not in replaced and place.name[1] not in found
+            if key not in self._foreign
         ]
         self._set_all(self._restored)
         NOTES.extend(Note(Severity.UNKNOWN, name) for name in lacking)
-        if not lacking:
-            return ""
-        return (
+        foreign = ", ".join(p.name[1] for key, p in self._places().items() if key in self._foreign)
+        warnings = {
             f"the resumed run did not save {', '.join(lacking)}, which therefore start from their "
-            "initial values: for the results of an undisturbed run, use a new run directory"
-        )
+            "initial values: for the results of an undisturbed run, use a new run "
+            "directory": lacking,
+            f"these kept values start anew, because they hold paths in the folder of the run that "
+            f"this one was copied from: {foreign}": foreign,
+        }
+        return "; ".join(text for text, applies in warnings.items() if applies)
 
     def before_batch(self) -> None:
         """Count a batch that is about to be drawn.  The count begins again with each restore.
@@ -346,6 +422,10 @@ class Kept:
     def _drop_unused(self) -> None:
         for instances in self._objects.values():
             self.names -= {(one.id, name) for one in instances.drop_unused() for name in one.names}
+        for name, (_, holder) in list(self._ignored.items()):
+            if holder is not None and holder() is None:  # another object may get its id
+                del self._ignored[name]
+                self.names.discard(name)
         for key in [key for key, cell in self._cells.items() if cell() is None]:
             del self._cells[key], self._variables[key]
 
@@ -382,7 +462,9 @@ class Kept:
             return
         saved = decode_tree(encode_tree(self._restored[key]), self.device)  # a copy
         live, form = _value(place), list(saved) if type(saved) is dict else []
-        if form == [_STATE] and has_state(type(live)):
+        if form == [_HANDLE]:
+            pass
+        elif form == [_STATE] and has_state(type(live)):
             live.load_state_dict(saved[_STATE])
         elif form == [_PARTS] and is_kept_in_parts(live):
             _set_parts(key, live, saved[_PARTS], complete=self._started)

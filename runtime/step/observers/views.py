@@ -12,6 +12,7 @@ from ftrain.runtime.state.data.skips import Skips
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.step.budget.stalls import Stall
 from ftrain.runtime.step.generation import Generation
+from ftrain.runtime.step.loop_settings import LoopSettings
 from ftrain.runtime.step.strategy import ReplicaStrategy
 
 
@@ -26,6 +27,8 @@ class StepView(Protocol):
     def strategy(self) -> ReplicaStrategy: ...
     @property
     def skips(self) -> Skips: ...
+    @property
+    def loop(self) -> LoopSettings: ...
     @property
     def batch(self) -> Any: ...
     @property

@@ -108,9 +108,11 @@ class Obstacles:
         if found and not names:
             name = next(iter(found))
             return f"its loop may change `{name}`, which is an iterator or too large to compare"
+        # The snapshot may lack a value that ftrain saves unasked, which only a new process resets.
+        how = "kept" if self._run.found.names.intersection(found) else "saved"
         if len(names) > 1:
-            return f"its loop changes the variables {', '.join(names)}, which are not saved"
-        return f"its loop changes the variable {names[0]}, which is not saved" if names else ""
+            return f"its loop changes the variables {', '.join(names)}, which are not {how}"
+        return f"its loop changes the variable {names[0]}, which is not {how}" if names else ""
 
     def known(self, *, regroup: bool) -> str:
         """The part of :meth:`find` that any thread can find, at any time."""

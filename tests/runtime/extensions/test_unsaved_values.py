@@ -1,4 +1,4 @@
-"""Which values the first steps name as unsaved, and that the advised lines save them.
+"""Which values the first steps find to carry over, and that they are saved or named.
 
 Scripts run in this process.  The reference is the same script without an interruption.
 """
@@ -78,7 +78,9 @@ def update(loss):
 def make(**more):
     config = {"launch": {"run_dir": RUN_DIR}, "recovery": {"keep": []}}
     given = {"model": model, "optimizer": optimizer, "data": data, **objects, **more}
-    return CLOSE(ftrain.Session(**given, total_steps=STEPS, config=config))
+    sessions.append(CLOSE(ftrain.Session(**given, total_steps=STEPS, config=config)))
+    return sessions[-1]
+sessions = []
 """
 LOOP = """
 {before}
@@ -138,8 +140,9 @@ def run(tmp_path, capsys, failed_features, quick_sessions):
         assert shown.count("unsaved_values has failed") == failures
         failed_features.discard("unsaved_values")
         warnings = re.findall(r"may change the results: (.*)", shown)
-        assert len(warnings) <= 1
-        return found, {name for one in warnings for name in one.split(", ")}, shown
+        names = [name for one in warnings for name in one.split(", ")]
+        assert len(names) == len(set(names))
+        return found, set(names), shown
 
     return run
 
@@ -163,6 +166,10 @@ def follow_advice(source, shown):
     for entries in re.findall(r"launch with 'recovery.keep=\[(.*?)\]'", shown)[:1]:
         source = source.replace('"keep": []', f'"keep": {entries.split(",")}')
     return source
+
+
+def saved_unasked(found):
+    return set(found["sessions"][-1]._lifecycle.run.found.subjects)
 
 
 def weights(found):
@@ -290,14 +297,14 @@ QUICK = ("locals", "epochs", "registered objects")
 @pytest.mark.parametrize(
     "case", [pytest.param(one, marks=() if one in QUICK else pytest.mark.slow) for one in CARRIED]
 )
-def test_carried_values_are_named_and_the_advice_makes_a_resume_exact(run, case):
+def test_carried_values_are_saved_and_a_resume_is_exact(run, case):
     body, expected = CARRIED[case]
-    undisturbed, names, shown = run(HEAD + body, run_dir="whole")
-    assert names == set(expected.split())
-    for source, folder in ((HEAD + body, "as it is"), (follow_advice(HEAD + body, shown), "kept")):
-        _, names, _ = run(source, steps=9, run_dir=folder)
-        resumed, _, _ = run(source, run_dir=folder)
-        assert (weights(resumed) == weights(undisturbed)) == (folder == "kept") == (not names)
+    undisturbed, names, _ = run(HEAD + body, run_dir="whole")
+    assert (saved_unasked(undisturbed), names) == (set(expected.split()), set())
+    run(HEAD + body, steps=9)
+    resumed, _, shown = run(HEAD + body)
+    assert weights(resumed) == weights(undisturbed)
+    assert "warning" not in shown
 
 
 @pytest.mark.parametrize(
@@ -314,7 +321,7 @@ def test_carried_values_are_named_and_the_advice_makes_a_resume_exact(run, case)
         (
             loop("mixed = {'n': 1, 'log': logging.root}", "mixed['n'] += 1\nscale /= mixed['n']"),
             "mixed",
-            "can't store all of it",
+            "holds a RootLogger",
         ),
     ],
 )
@@ -386,7 +393,8 @@ HARMLESS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("case", HARMLESS)
 def test_harmless_values_draw_no_warning(run, case):
-    assert run(HEAD + HARMLESS[case], steps=6)[1] == set()
+    found, names, _ = run(HEAD + HARMLESS[case], steps=6)
+    assert names == saved_unasked(found) == set()
 
 
 ROUTER = """
@@ -448,7 +456,7 @@ NOT_RESET = {
 )
 def test_a_value_that_each_step_resets_draws_no_warning_and_resumes_exactly(run, case):
     undisturbed, names, _ = run(RESET[case], steps=9, run_dir="whole")
-    assert names == set()
+    assert names == saved_unasked(undisturbed) == set()
     assert undisturbed["session"]._lifecycle.run.reset_names == ["model.load"]
     run(RESET[case], steps=7)
     resumed, _, shown = run(RESET[case], steps=9)
@@ -467,8 +475,8 @@ def test_a_value_that_each_update_resets_may_grow_while_gradients_accumulate(run
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", NOT_RESET)
-def test_a_value_that_is_not_as_the_set_up_left_it_is_named(run, case):
-    assert run(NOT_RESET[case], steps=6)[1] == {"model.load"}
+def test_a_value_that_is_not_as_the_set_up_left_it_is_saved(run, case):
+    assert saved_unasked(run(NOT_RESET[case], steps=6)[0]) == {"model.load"}
 
 
 @pytest.mark.slow
@@ -519,7 +527,7 @@ def test_looking_runs_no_code_of_the_script_and_keeps_nothing_alive(run):
         found, names, _ = run(HEAD + HOSTILE, steps=6)
     finally:
         gc.enable()
-    assert names == {"count"}
+    assert (saved_unasked(found), names) == ({"count"}, set())
     assert (found["touched"], next(found["stream"]), found["freed"]) == ([], 0, [True] * 5)
 
 
@@ -529,7 +537,7 @@ def test_it_looks_at_the_first_updates_only(run, monkeypatch):
     body = loop("n = 1", "if step % 2 == 0:\n    continue\nn += 1\nscale /= n")
     found, _, _ = run(HEAD + body)
     assert steps == [0, 2, 4, 6, 8]
-    assert found["session"]._lifecycle.run.unsaved_names == ["n"]
+    assert saved_unasked(found) == {"n"}
 
 
 def test_a_failed_check_is_reported_and_training_goes_on(run, monkeypatch):

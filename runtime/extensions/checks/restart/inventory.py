@@ -42,6 +42,7 @@ from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObje
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX, Reach, Visits
 from ftrain.runtime.extensions.checks.unsaved.values import INSTANCES_MAX, look_at
 from ftrain.runtime.script.budget import ATOMS_PER_UNIT, Budget
+from ftrain.runtime.script.handles import is_handle
 from ftrain.runtime.script.lazy_imports import is_unresolved
 from ftrain.runtime.script.look import Key, Look, is_metric, own_classes
 from ftrain.runtime.script.modules import is_scripts
@@ -545,7 +546,7 @@ def _layers_with_buffers(run: RunState) -> Iterator[tuple[str, weakref.ref[torch
 
 
 def _entries(look: Look, key: Key, value: Any) -> Iterable[Entry]:
-    if is_metric(value):
+    if is_metric(value) or is_handle(value):
         return ()
     home, name = key
     value = Missing.LAZY_IMPORT if is_unresolved(value) else value

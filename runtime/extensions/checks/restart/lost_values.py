@@ -38,6 +38,7 @@ from ftrain.runtime.script.flow.liveness import reads_own_writes
 from ftrain.runtime.script.flow.program import Name
 from ftrain.runtime.script.functions import closure_cells, closure_scope, module_of_function
 from ftrain.runtime.script.guesses import Guesses, is_near_now
+from ftrain.runtime.script.handles import is_queue
 from ftrain.runtime.script.look import Key, is_plain, own_classes
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import (
@@ -115,6 +116,7 @@ class Suspects:
         later_launch: the user may have changed the program or its inputs.
         same_process: it has rolled back in place.
         resized: the number of ranks has changed, and with it what the set-up gives each rank.
+        found: the values that ftrain has saved unasked, and restored whole.
     """
 
     def __init__(
@@ -126,6 +128,7 @@ class Suspects:
         later_launch: bool,
         same_process: bool,
         resized: bool,
+        found: Collection[Key] = (),
     ) -> None:
         self._taken, self._stored, self._look = taken, stored, taken.look
         self._later_launch, self._same_process = later_launch or resized, same_process
@@ -137,7 +140,7 @@ class Suspects:
             then = stored.get(label_digest(entry.label))
             if entry.role is Role.STATE:
                 self._numbers.add((_last_name(entry), short_digest(now)))
-            unread = now.holds & (_PARTLY_READ | Holds.ITERATORS)
+            unread = now.holds & (_PARTLY_READ | Holds.ITERATORS) and entry.key not in found
             if then is not None and (then.digest != short_digest(now) or unread):
                 self._differing.append((entry, now, then))
         roles = (
@@ -157,6 +160,9 @@ class Suspects:
         for scope, name in () if self._same_process else self._script.loop_counters():
             counter = Finding(name, None, scope, counts_loop=True)
             yield Suspect(self._note(Severity.LOST, counter))
+        for key, value in self._look.values.items():
+            if is_queue(value) and self._script.takes_from(self._script.name(key)):
+                yield Suspect(self._note(Severity.UNKNOWN, self._finding(key)))
         for entry, now, then in (*self._differing, *self._missing_attributes()):
             if (suspect := self._judge(entry, now, then)) is None:
                 continue
@@ -353,6 +359,8 @@ class Suspects:
             return None
         if self._is_only_logged(entry.key, name):
             self._note_logged(entry, digest, then, name)
+            return None
+        if name is not None and _is_flag(then) and script.follows_process(name):
             return None
         if name is None:  # there is no source
             return Suspect(Note(Severity.POSSIBLE, subject)) if then.digest != then.first else None

@@ -9,18 +9,27 @@ from types import FunctionType
 
 import torch
 
+from ftrain.configs.schema import RecoveryConfig
 from ftrain.runtime.extensions.checks.unsaved.findings import Finding
 from ftrain.runtime.script.flow.analysis import ScriptAnalysis, is_code
 from ftrain.runtime.script.functions import is_set_by_class
+from ftrain.runtime.script.handles import is_queue
 from ftrain.runtime.script.look import HeldObject, Look, Owner, is_plain
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import attributes, defines, module_of
+from ftrain.runtime.state.user.found import DoubtError, Found, why_not
 from ftrain.runtime.state.user.kept_objects import (
     can_keep,
     can_store,
     has_state,
     is_kept_in_parts,
     kept_parts,
+)
+from ftrain.runtime.state.user.storable import TooLargeError
+
+_STATE_DICT = (
+    "move the part that changes into an object with state_dict() and load_state_dict(), and "
+    "register that"
 )
 
 
@@ -34,6 +43,8 @@ class Remedy:
     name: str = ""
     entry: str = ""  # of recovery.keep
     other: str = ""  # an edit other than that call
+    doubt: str = ""  # why saving it may be wrong
+    as_harmless: str = ""  # how to declare it harmless
 
 
 def name_of(finding: Finding) -> str:
@@ -50,7 +61,29 @@ def name_of(finding: Finding) -> str:
 
 
 def advice_for(finding: Finding, script: ScriptAnalysis) -> Remedy:
-    """How to save one value."""
+    """How to save one value, and how to declare it harmless."""
+    return replace(_saving(finding, script), as_harmless=_as_harmless(finding))
+
+
+def _as_harmless(finding: Finding) -> str:
+    """An entry of ``recovery.ignore``, or a call of ``ftrain.ignore`` for a local variable."""
+    if finding.held is not None:
+        return f"{type(finding.held.value).__name__}.{finding.name}"
+    if finding.owner is None and ":" in finding.scope:
+        return f"ftrain.ignore(lambda: {finding.name})"
+    return _entry(finding)
+
+
+def ignore_line(remedies: Iterable[Remedy], entries: Sequence[str] = ()) -> str:
+    """How to declare the values harmless.  ``entries``: the current ``recovery.ignore``."""
+    ways = list(dict.fromkeys(one.as_harmless for one in remedies if one.as_harmless))
+    lines = [f"add {one} before the loop" for one in ways if one.startswith("ftrain.ignore(")]
+    if added := [one for one in ways if not one.startswith("ftrain.ignore(")]:
+        lines.append(f"launch with 'recovery.ignore=[{','.join([*entries, *added])}]'")
+    return " and ".join(lines)
+
+
+def _saving(finding: Finding, script: ScriptAnalysis) -> Remedy:
     look, subject = script.look, name_of(finding)
     if finding.held is not None:
         entry = "" if finding.unstorable else _entry_for_held(finding.held, finding.name)
@@ -85,16 +118,28 @@ def remedy_lines(remedies: Iterable[Remedy], entries: Sequence[str]) -> list[str
     return lines
 
 
-def warning(remedies: Sequence[Remedy], entries: Sequence[str]) -> str:
+def warning(remedies: Sequence[Remedy], config: RecoveryConfig) -> str:
     """One sentence, and the lines of advice."""
     names = dict.fromkeys(one.subject for one in remedies)
-    return "\n  ".join(
-        [
-            "warning: these values carry over between steps but are in no snapshot, so a restart "
-            f"resets them and may change the results: {', '.join(names)}",
-            *remedy_lines(remedies, entries),
-        ]
+    doubts = dict.fromkeys(f"{one.subject}: {one.doubt}" for one in remedies if one.doubt)
+    lines = [*doubts, *remedy_lines(remedies, config.keep)]
+    return _warning(", ".join(names), lines, ignore_line(remedies, config.ignore))
+
+
+def late_warning(value: Found, error: Exception) -> str:
+    """The warning for a found value that a snapshot has left out because of ``error``."""
+    remedy = value.keep if isinstance(error, DoubtError | TooLargeError) else _STATE_DICT
+    lines = [f"{value.subject}: it {why_not(error)}", remedy]
+    return _warning(value.subject, lines, value.ignore)
+
+
+def _warning(names: str, lines: list[str], to_ignore: str) -> str:
+    sentence = (
+        "warning: these values carry over between steps but are in no snapshot, so a restart "
+        f"resets them and may change the results: {names}"
     )
+    harmless = to_ignore and f"if training does not depend on that, {to_ignore}"
+    return "\n  ".join(filter(None, [sentence, *lines, harmless]))
 
 
 def _call(owner: str, names: list[str]) -> str:
@@ -204,10 +249,12 @@ def _obstacle(finding: Finding, look: Look) -> str:
             how = f"pass it as ftrain.Session(…, data={name}), and replace next({name}) in the loop"
             return f"an iterator's position can't be saved; {how} by the step's batch"
         return f"an iterator's position can't be saved; compute next({name}) from the step number"
-    return (
-        "ftrain can't store all of it; move the part that changes into an object with "
-        f"state_dict() and load_state_dict(), and register that: {_register('name=that', look)}"
-    )
+    if is_queue(value):
+        return (
+            "a restart loses the queue's items; register an object whose state_dict() says what "
+            "steps have taken from it, and have the producer go on from there"
+        )
+    return f"ftrain can't store all of it; {_STATE_DICT}: {_register('name=that', look)}"
 
 
 def _is_default_argument(owner: Owner | None, name: str) -> bool:

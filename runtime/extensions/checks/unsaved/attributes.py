@@ -22,12 +22,6 @@ from ftrain.runtime.base.agreement import Agreement
 from ftrain.runtime.base.stop_signals import STOPS
 from ftrain.runtime.extensions.checks.unsaved.changes import ChangeWatch
 from ftrain.runtime.extensions.checks.unsaved.places import Kind, Place, Search
-from ftrain.runtime.extensions.checks.unsaved.storable import (
-    Storable,
-    UnstorableError,
-    holds_arrays,
-    rebuilt,
-)
 from ftrain.runtime.script.guesses import Rules, is_near_now
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import module_of
@@ -37,6 +31,12 @@ from ftrain.runtime.state.models.nested import Captured
 from ftrain.runtime.state.tensors.sharding import reshard
 from ftrain.runtime.state.tensors.tensor_parts import parts_of, shard_of, storage_of
 from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.user.storable import (
+    Storable,
+    UnstorableError,
+    holds_arrays,
+    rebuilt,
+)
 from ftrain.runtime.state.user.user_state import ValueCheck
 from ftrain.runtime.state.values.samples import sample_digest
 

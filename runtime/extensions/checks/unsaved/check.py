@@ -1,20 +1,19 @@
-"""Looks at the script in its first steps, and warns of unsaved values once per job."""
+"""Looks at the script in its first steps, saves the values that carry over, or warns."""
 
 from __future__ import annotations
 
 import hashlib
-import sys
-from collections.abc import Iterator
 from contextlib import suppress
-from functools import cache
+from dataclasses import replace
 from pathlib import Path
 from weakref import WeakSet
 
 import torch
 
 from ftrain.runtime.base.patching.catalog import UNSAVED_VALUES
-from ftrain.runtime.extensions.checks.unsaved.advice import advice_for, warning
+from ftrain.runtime.extensions.checks.unsaved.advice import Remedy, advice_for, warning
 from ftrain.runtime.extensions.checks.unsaved.findings import (
+    Finding,
     Findings,
     Sample,
     differs,
@@ -22,23 +21,20 @@ from ftrain.runtime.extensions.checks.unsaved.findings import (
 )
 from ftrain.runtime.extensions.checks.unsaved.library_objects import LibraryObjects, modules_to_read
 from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX
-from ftrain.runtime.extensions.checks.unsaved.values import look_at
+from ftrain.runtime.extensions.checks.unsaved.saving import Saving
+from ftrain.runtime.extensions.checks.unsaved.values import labelled_objects, look_at, read_values
 from ftrain.runtime.extensions.replicas.identity import group_of
-from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.flow.analysis import ScriptAnalysis
-from ftrain.runtime.script.look import Key, Look, is_metric
-from ftrain.runtime.script.objects import attributes, items
+from ftrain.runtime.script.look import Key, Look
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.state.tensors.tensor_parts import storage_of
-from ftrain.runtime.state.values.walker import Reading, Walker
 from ftrain.runtime.step.generation import note
+from ftrain.runtime.step.loop_settings import unknown_loop
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
 
 UPDATES = 4  # that are observed
-# Only a tensor that is read whole can count as reset.  On a GPU, it has to fit into its sample.
-_BUDGET = Budget(items=512, nbytes=1 << 18, elements=1024)
-_RESET_FOLDER = "reset"
+_RESET_FOLDER, _FOUND_FOLDER = "reset", "found"
+_AFTER_END_STEP = "it changes after end_step(), which takes the snapshot: change it before that"
 
 _looked: WeakSet[RunState] = WeakSet()
 
@@ -49,12 +45,15 @@ class UnsavedObserver(StepObserver):
 
     Under a launcher each distinct result is a file in the run directory.  The rank that creates the
     file shows the warning, and restarted ranks read the files instead of looking again.  The names
-    of the values that each step resets are passed on in the same way, in a folder of their own.
+    of the values that each step resets, and of those that are saved from now on, are passed on in
+    the same way, in folders of their own.
     """
 
     def __init__(self, lifecycle: StepView) -> None:
         super().__init__(lifecycle)
         self._samples: list[Sample] | None = []  # None: done
+        self._at_boundary: Sample | None = None  # of a loop that calls end_step()
+        self._late: set[Key] = set()  # what has changed between such a boundary and the next batch
         self._libraries: LibraryObjects | None = None
         self._updates = -1  # at the newest sample
         self._environment = environment = self._generation.environment
@@ -62,14 +61,17 @@ class UnsavedObserver(StepObserver):
             Path(environment.context.run_dir, "state", "unsaved") if environment.context else None
         )
 
-    def restored(self) -> None:
+    def loop_started(self) -> None:
         """Take over what earlier generations of this launch have found."""
         if self._run in _looked:  # a rollback in place
             self._samples = None
         if self._folder is None or self._samples is None:
             return
         self._take_over(self._folder.with_name(_RESET_FOLDER), self._run.reset_names)
-        if self._take_over(self._folder, self._run.unsaved_names):
+        saved: list[str] = []
+        self._take_over(self._folder.with_name(_FOUND_FOLDER), saved)
+        is_early = saved and not self._run.found.subjects  # the snapshot is of the first steps
+        if self._take_over(self._folder, self._run.unsaved_names) and not is_early:
             self._samples = None
 
     def _take_over(self, folder: Path, names: list[str]) -> bool:
@@ -85,6 +87,20 @@ class UnsavedObserver(StepObserver):
                     path.unlink(missing_ok=True)  # an earlier launch's, whose code may differ
         return found
 
+    def before_snapshot(self) -> None:
+        """Look at a boundary after which the script's own code runs on."""
+        if self._samples is None or self._lifecycle.loop.may_end_late is not unknown_loop:
+            self._mute("before_snapshot", "before_batch")
+        elif self._lifecycle.stepped:
+            self._at_boundary = self._sample()
+
+    def before_batch(self) -> None:
+        """Note what that code has changed.  The code between epochs runs again after a restart."""
+        before, self._at_boundary = self._at_boundary, None
+        if before is not None and before.epoch == self._run.data.epoch:
+            now = self._sample()
+            self._late.update(key for key in now.summaries if differs(key, before, now))
+
     def step_began(self, now_ns: int) -> None:
         """Look once before each of the first updates, and once after the last of them."""
         if self._samples is None:
@@ -97,11 +113,17 @@ class UnsavedObserver(StepObserver):
         with torch._C.DisableTorchFunction():
             self._look(self._samples)
 
+    def _sample(self, look: Look | None = None) -> Sample:
+        with torch._C.DisableTorchFunction():
+            look = look or self._collect()
+            identities = {look.own_key(k): id(one) for k, one in (look.values | look.held).items()}
+            return Sample(self._run.data.epoch, read_values(look, self._run), identities)
+
     def _look(self, samples: list[Sample]) -> None:
         look = None
         if len(samples) <= UPDATES:
             look = self._collect()
-            samples.append(Sample(self._run.data.epoch, _read(look, self._run)))
+            samples.append(self._sample(look))
         if len(samples) <= UPDATES:
             return
         reset, undecided = reset_values(samples)
@@ -117,28 +139,58 @@ class UnsavedObserver(StepObserver):
     def _report(
         self, look: Look, samples: list[Sample], reset: set[Key], undecided: set[Key]
     ) -> None:
-        """Warn, unless the result depends on the ``undecided``: then a later update does it."""
+        """Save or warn, unless the result depends on the ``undecided``: then try later."""
         changed = (key for key in look.held if differs(key, samples[1], samples[-1]))
         script = ScriptAnalysis(look, look.modules | modules_to_read(look, changed))
-        found = [advice_for(one, script) for one in Findings(script, samples, reset)]
-        if undecided and len(list(Findings(script, samples, reset | undecided))) != len(found):
+        findings = list(Findings(script, samples, reset))
+        if undecided and len(list(Findings(script, samples, reset | undecided))) != len(findings):
             return
         self._samples = None
         _looked.add(self._run)
-        names = sorted({one.subject for one in found})
-        _add(self._run.unsaved_names, names)
+        remedies = [advice_for(one, script) for one in findings]
         if reset:
             written = {advice_for(one, script).subject for one in Findings(script, samples)}
-            self._note_reset(sorted(written.difference(names)))
-        if self._is_first(names) and found and not group_of(self._environment):
-            note(warning(found, self._environment.config.recovery.keep))
+            reset_names = sorted(written.difference(one.subject for one in remedies))
+            _add(self._run.reset_names, reset_names)
+            self._pass_on(_RESET_FOLDER, reset_names)
+        unsaved = self._save(list(zip(findings, remedies, strict=True)), script, samples)
+        names = sorted({one.subject for one in unsaved})
+        _add(self._run.unsaved_names, names)
+        if self._is_first(names) and unsaved and not group_of(self._environment):
+            note(warning(unsaved, self._environment.config.recovery))
 
-    def _note_reset(self, names: list[str]) -> None:
-        """A restart loses nothing of these values, but a step that is cut short leaves them set."""
-        _add(self._run.reset_names, names)
+    def _save(
+        self, findings: list[tuple[Finding, Remedy]], script: ScriptAnalysis, samples: list[Sample]
+    ) -> list[Remedy]:
+        """Have snapshots hold what they can from now on, and return the remedies for the rest."""
+        found, objects = self._run.found, labelled_objects(self._run)
+        saving, first, last = Saving(script, samples, objects), samples[0], samples[-1]
+        replaced = {key for key, one in last.identities.items() if first.identities.get(key) != one}
+        known, unsaved, changed = found.subjects, [], []
+        found.follow(objects)
+        for finding, remedy in findings:
+            if finding.key in self._late and not finding.counts_loop:
+                unsaved.append(Remedy(remedy.subject, other=_AFTER_END_STEP))
+            elif remedy.subject in known:
+                continue
+            elif doubt := saving.doubt(finding):
+                unsaved.append(replace(remedy, doubt=doubt))
+            elif values := saving.values(finding, remedy):
+                found.add(values, replaced)
+                changed += [remedy.subject] * differs(finding.key, first, last)
+            else:
+                unsaved.append(remedy)
+        found.state()  # it tells now of a value that can't be stored
+        self._pass_on(_FOUND_FOLDER, found.subjects)
+        changed = [one for one in dict.fromkeys(changed) if one not in self._run.unsaved_names]
+        if changed and not (self._environment.rank or group_of(self._environment)):
+            note(f"snapshots now include these values, which steps change: {', '.join(changed)}")
+        return unsaved
+
+    def _pass_on(self, folder: str, names: list[str]) -> None:
         if names and self._folder is not None:
             with suppress(OSError):  # another rank has written it, or the directory fails
-                self._write(self._folder.with_name(_RESET_FOLDER), names)
+                self._write(self._folder.with_name(folder), names)
 
     def _prefix(self) -> str:
         context = self._environment.context
@@ -167,33 +219,3 @@ class UnsavedObserver(StepObserver):
 
 def _add(known: list[str], names: list[str]) -> None:
     known += [name for name in names if name not in known]
-
-
-def _read(look: Look, run: RunState) -> dict[Key, Reading]:
-    """Read the values, except what is saved under another name, such as a parameter's view."""
-    storages = cache(lambda: set(map(storage_of, _saved_tensors(look, run))) - {0})
-    restored = look.saved | look.data | look.user
-    walker = Walker(
-        restored,
-        _BUDGET,
-        ignored=lambda one: storage_of(one) in storages(),
-        allowance=look.allowance(),
-    )
-    values = {
-        key: value for key, value in (look.values | look.held).items() if not is_metric(value)
-    }
-    return dict(zip(values, walker.of_each(values.values()), strict=True))
-
-
-def _saved_tensors(look: Look, run: RunState) -> Iterator[torch.Tensor]:
-    for parameter in run.training.named_parameters().values():
-        yield parameter
-        if parameter.grad is not None:
-            yield parameter.grad
-    for layer in look.layers:
-        for name, buffer in layer._buffers.items():
-            if buffer is not None and name not in layer._non_persistent_buffers_set:
-                yield buffer
-    for optimizer in run.training.optimizers.values():
-        for state in items(attributes(optimizer).get("state"), sys.maxsize)[1]:
-            yield from (one for one in items(state, sys.maxsize)[1] if type(one) is torch.Tensor)

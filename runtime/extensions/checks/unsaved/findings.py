@@ -10,7 +10,7 @@ A restarted process has that value too, so such writes are no change.
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
@@ -23,6 +23,7 @@ from ftrain.runtime.script.flow.bookkeeping import Bookkeeping
 from ftrain.runtime.script.flow.by_name import names_time
 from ftrain.runtime.script.flow.liveness import reads_own_writes
 from ftrain.runtime.script.flow.program import Name
+from ftrain.runtime.script.handles import is_handle, is_queue
 from ftrain.runtime.script.look import HeldObject, Key, Owner, is_plain, own_classes
 from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import class_members, classes, defines, module_of
@@ -36,6 +37,7 @@ class Sample:
 
     epoch: int
     summaries: Mapping[tuple[Any, str], Reading]
+    identities: Mapping[Key, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,12 @@ class Finding:
     held: HeldObject | None = None
     is_new: bool = False  # an attribute that did not exist before the first step
     unstorable: bool = False  # the saved run had a value there that no snapshot can hold
+    held_label: str = ""  # the label of ``held``
+
+    @property
+    def key(self) -> Key:
+        """Its key in the look."""
+        return self.held_label or (id(self.owner.value) if self.owner else self.scope), self.name
 
     @property
     def kind(self) -> type | None:
@@ -105,6 +113,10 @@ class Findings:
         is_number = issubclass(type(value), int | float | np.generic) or value is None
         if name in self._influence.timers and (is_number or module_of(type(value)) == "datetime"):
             return False
+        if is_handle(value):  # but what a step takes from a queue was made ahead of it
+            return is_queue(value) and self._script.takes_from(name)
+        if type(value) is bool and self._script.follows_process(name):
+            return False
         changes = self._changes(key)
         if self._look.is_restored(value) and not is_number and not any(changes):
             return False
@@ -133,7 +145,7 @@ class Findings:
         for (label, name), value in self._look.held.items():
             held = self._look.held_objects[label]
             now = self._samples[-1].summaries.get((label, name))
-            if now is None or (label, name) in self._reset:
+            if now is None or (label, name) in self._reset or is_handle(value):
                 continue
             if (id(held.value), name) in self._kept or not any(self._changes((label, name))[1:]):
                 continue
@@ -143,7 +155,7 @@ class Findings:
                 and self._script.may_use(held)
                 and reads_own_writes(type(held.value), name)
             ):
-                yield Finding(name, value, held=held)
+                yield Finding(name, value, held=held, held_label=label)
 
     def _is_replaced(self, name: Name) -> bool:
         return any(name in level.may_set for level in self._levels[:1])

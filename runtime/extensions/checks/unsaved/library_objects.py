@@ -119,7 +119,8 @@ class LibraryObjects:
             if (key, name) in KEPT.names or (key, name) in look.covered:
                 continue
             if not is_atom(part) and depth < _BUDGET.depth and self._leads_to_holder(part):
-                inner = HeldObject(part, one.layer, one.attribute, one.path + step)
+                steps = (*one.steps, name)
+                inner = HeldObject(part, one.layer, one.attribute, one.path + step, steps)
                 self._add(look, label + step, inner, seen, depth + 1)
                 if self._is_holder(part):  # its attributes have entries of their own
                     part = sys.intern(class_name(type(part)))
@@ -164,15 +165,15 @@ def _attributes(look: Look, one: HeldObject) -> Iterator[tuple[str, str, Any]]:
     return ((f".{k}", k, part) for k, part in found.items() if k not in skipped)
 
 
-def _items(value: Any) -> Iterator[tuple[str, str, Any]]:
-    """Returns (subscript, "", item) for the first items of the container ``value``.
+def _items(value: Any) -> Iterator[tuple[str, Any, Any]]:
+    """Returns (subscript, (key,), item) for the first items of the container ``value``.
 
     The subscript is text such as ``[0]``. Items are left out unless their key is a number, a
-    string, bytes or None. The "" stands where :func:`_attributes` has an attribute's name, so that
+    string, bytes or None. The key stands where :func:`_attributes` has an attribute's name, so that
     the caller can treat both results alike.
     """
     _, pairs = keyed_items(value, _BUDGET.width)
-    return ((subscript(k, at), "", part) for at, (k, part) in enumerate(pairs) if is_atom(k))
+    return ((subscript(k, at), (k,), part) for at, (k, part) in enumerate(pairs) if is_atom(k))
 
 
 def modules_to_read(look: Look, changed: Iterable[Key]) -> dict[str, Mapping[str, Any]]:

@@ -17,7 +17,6 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from ftrain.checkpoint.formats.value_types import DICTS, FrozenDict
 from ftrain.runtime.extensions.checks.unsaved.changes import Tensors
-from ftrain.runtime.extensions.checks.unsaved.storable import is_record
 from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.script.look import own_classes
 from ftrain.runtime.script.modules import is_outside_site_packages
@@ -34,6 +33,7 @@ from ftrain.runtime.state.models.modules import plain_name
 from ftrain.runtime.state.models.nested import is_plain_class
 from ftrain.runtime.state.tensors.sharding import is_dtensor, reshard
 from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.user.storable import is_record
 
 _BUDGET = Budget(depth=3, width=512)
 _OBJECTS_MAX = 64  # in a list or dict

@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 import sys
 from collections.abc import Container, Iterable, Iterator
+from functools import cache
 from itertools import filterfalse, islice
 from typing import Any
 
@@ -27,7 +28,16 @@ from ftrain.runtime.script.frames import (
     module_name,
     script_frames,
 )
-from ftrain.runtime.script.look import FRAMEWORKS, Key, Look, Loop, Owner, is_plain, own_classes
+from ftrain.runtime.script.look import (
+    FRAMEWORKS,
+    Key,
+    Look,
+    Loop,
+    Owner,
+    is_metric,
+    is_plain,
+    own_classes,
+)
 from ftrain.runtime.script.objects import (
     attributes,
     class_name,
@@ -37,9 +47,12 @@ from ftrain.runtime.script.objects import (
     module_of,
 )
 from ftrain.runtime.script.walk import Walk
+from ftrain.runtime.state.models.modules import plain_path
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.fsdp1 import is_gathered_weight
+from ftrain.runtime.state.tensors.tensor_parts import storage_of
 from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.values.walker import Reading, Walker
 
 # The restart check's inventory takes the attributes of at most this many objects of one class.
 INSTANCES_MAX = 256
@@ -51,6 +64,8 @@ _ITEMS_MAX = 256  # of one container of registered objects
 # so fewer items are taken from them than attributes from an object.
 _INSIDE_BUDGET = Budget(depth=4, width=256, level_width=512)
 _INSIDE_ITEMS_MAX = 32
+# Only a tensor that is read whole can count as reset.  On a GPU, it has to fit into its sample.
+_READ_BUDGET = Budget(items=512, nbytes=1 << 18, elements=1024)
 
 
 def look_at(run: RunState, variables: Container[Key] | None = None, instances: int = 8) -> Look:
@@ -83,6 +98,21 @@ def look_at(run: RunState, variables: Container[Key] | None = None, instances: i
         elif not is_atom(value) and module_of(type(value)) == "ftrain.runtime.session":
             look.sessions.add(name)
     return look
+
+
+def labelled_objects(run: RunState) -> dict[str, Any]:
+    """Returns the registered objects and all layers, by labels that are the same in each process.
+
+    A layer's label is its path, which holds with and without wrappers such as DDP.
+    """
+    found = {}
+    for name, model in run.training.models.items():
+        for path, layer in model.named_modules(prefix=name):
+            own = own_classes(type(layer))
+            found[f"{plain_path(path)}#{class_name(own[0]) if own else ''}"] = layer
+    layers = set(map(id, found.values()))
+    owners = _registered(Look(), run).values()
+    return found | {one.label: one.value for one in owners if id(one.value) not in layers}
 
 
 def _registered(look: Look, run: RunState) -> dict[int, Owner]:
@@ -214,3 +244,33 @@ def _first_children(value: object) -> Iterator[Any]:
     if not (issubclass(kind, type | type(sys) | torch.Tensor) or kind is list or kind is dict):
         width = _INSIDE_BUDGET.width
         yield from islice(attributes(value, width).values(), width)
+
+
+def read_values(look: Look, run: RunState) -> dict[Key, Reading]:
+    """Read the values, except what is saved under another name, such as a parameter's view."""
+    storages = cache(lambda: set(map(storage_of, _saved_tensors(look, run))) - {0})
+    restored = look.saved | look.data | look.user
+    walker = Walker(
+        restored,
+        _READ_BUDGET,
+        ignored=lambda one: storage_of(one) in storages(),
+        allowance=look.allowance(),
+    )
+    values = {
+        key: value for key, value in (look.values | look.held).items() if not is_metric(value)
+    }
+    return dict(zip(values, walker.of_each(values.values()), strict=True))
+
+
+def _saved_tensors(look: Look, run: RunState) -> Iterator[torch.Tensor]:
+    for parameter in run.training.named_parameters().values():
+        yield parameter
+        if parameter.grad is not None:
+            yield parameter.grad
+    for layer in look.layers:
+        for name, buffer in layer._buffers.items():
+            if buffer is not None and name not in layer._non_persistent_buffers_set:
+                yield buffer
+    for optimizer in run.training.optimizers.values():
+        for state in items(attributes(optimizer).get("state"), sys.maxsize)[1]:
+            yield from (one for one in items(state, sys.maxsize)[1] if type(one) is torch.Tensor)

@@ -24,6 +24,7 @@ from ftrain.checkpoint.formats.value_types import (
 )
 from ftrain.comms.errors import StateError
 from ftrain.runtime.script.budget import Budget
+from ftrain.runtime.script.guesses import is_path
 from ftrain.runtime.script.objects import ATOMS
 from ftrain.runtime.state.models.nested import is_plain_class
 from ftrain.runtime.state.tensors.sharding import is_dtensor
@@ -41,6 +42,10 @@ class UnstorableError(Exception):
     """A value can't be saved.  The message says why, worded to follow the value's name."""
 
 
+class TooLargeError(UnstorableError):
+    """Copying the value would slow the steps down."""
+
+
 class Storable:
     """``tree`` stands for ``value`` and shares its tensors.  Raises :class:`UnstorableError`.
 
@@ -49,6 +54,7 @@ class Storable:
         has_factories: a new process has the value's defaultdicts, whose factories are not saved.
         is_own: whether objects of a class may be saved by their attributes.  That is done for
             those to which only a container in ``value`` refers, since a restore makes new ones.
+        is_replaced: ``value`` itself may be such an object, as steps replace it anyway.
     """
 
     def __init__(
@@ -58,10 +64,14 @@ class Storable:
         *,
         has_factories: bool,
         is_own: Callable[[type], bool] | None = None,
+        is_replaced: bool = False,
     ) -> None:
         self._unshared = _unshared_objects(value, is_own) if is_own else set()
+        if is_replaced and is_own and is_own(type(value)) and not is_record(type(value)):
+            self._unshared = {id(value), *_unshared_objects(attributes_of(value), is_own)}
         self.tensor_bytes = 0.0  # infinite with a DTensor, which can't be part of the small state
         self.other_bytes = 0
+        self.has_paths = False
         self._check, self._has_factories, self._items = check, has_factories, 0
         self.tree = self._convert(value, 0)
 
@@ -70,6 +80,7 @@ class Storable:
         self._count(1)
         if kind in ATOMS:
             self.other_bytes += len(value) if kind in (str, bytes) else 0
+            self.has_paths |= kind is str and is_path(value)
             return value
         if depth > _BUDGET.depth:
             raise UnstorableError("is nested too deeply, or contains itself")
@@ -101,6 +112,7 @@ class Storable:
             made = kind() if kind in (SimpleNamespace, Namespace) else object.__new__(kind)
             set_attributes(made, self._dict(attributes_of(value), depth))
             return made
+        self.has_paths |= is_path(value)
         is_array = kind is np.ndarray
         self.other_bytes += value.nbytes if is_array else 0
         try:
@@ -144,7 +156,7 @@ class Storable:
     def _count(self, items: int) -> None:
         self._items += items
         if self._items > _BUDGET.items:
-            raise UnstorableError("has too many items to copy in every step")
+            raise TooLargeError("has too many items to copy in every step")
 
 
 def _unshared_objects(value: Any, is_own: Callable[[type], bool]) -> set[int]:

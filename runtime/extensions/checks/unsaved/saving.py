@@ -1,0 +1,110 @@
+"""Decides which of the early warning's findings ftrain saves by itself, and gives their addresses.
+
+A *guard* is a value that is assigned under a condition on itself, as ``current`` is in
+``if shard != current: file, current = open(shard), shard``.  It may stand for work that each
+process has to do itself, so it is saved only together with what it guards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from ftrain.runtime.extensions.checks.unsaved.advice import Remedy, ignore_line, remedy_lines
+from ftrain.runtime.extensions.checks.unsaved.findings import Finding, Sample, differs
+from ftrain.runtime.script.flow.analysis import ScriptAnalysis
+from ftrain.runtime.script.flow.influence import LIBRARY_CALL
+from ftrain.runtime.script.flow.program import Name
+from ftrain.runtime.script.handles import is_queue
+from ftrain.runtime.script.look import Owner
+from ftrain.runtime.script.objects import defines
+from ftrain.runtime.state.user.addresses import Address, Step
+from ftrain.runtime.state.user.found import Found
+
+
+class Saving:
+    """Answers for each finding of ``script``, whose look the last of the ``samples`` has read.
+
+    Args:
+        objects: the registered objects and layers, by their labels.
+    """
+
+    def __init__(
+        self, script: ScriptAnalysis, samples: Sequence[Sample], objects: Mapping[str, Any]
+    ) -> None:
+        self._script, self._look, self._samples = script, script.look, samples
+        self._objects = objects
+        self._labels = {id(one): label for label, one in objects.items()}
+
+    def doubt(self, finding: Finding) -> str:
+        """Why only the user can tell whether to save the value; "" if there is no such reason."""
+        name = self._name(finding)
+        if name is not None and self._script.follows_process(name):
+            return "it follows the clock or a signal"
+        if type(finding.value) is not bool:
+            return ""
+        key, (first, second, *_, last) = finding.key, self._samples
+        is_of_first_step = differs(key, first, second) and not differs(key, second, last)
+        if is_of_first_step or (name and LIBRARY_CALL in self._script.influence.guarded_by(name)):
+            return "it may guard a set-up that each process has to repeat"
+        return ""
+
+    def values(self, finding: Finding, remedy: Remedy) -> list[Found]:
+        """What to save for the finding; [] if ftrain can't."""
+        kind = type(finding.value)
+        if finding.counts_loop or is_queue(finding.value) or defines(kind, "__next__"):
+            return []
+        if issubclass(kind, torch.optim.Optimizer):  # it has to be hooked, too
+            return []
+        keep, ignore = "; ".join(remedy_lines([remedy], ())), ignore_line([remedy])
+        found: list[Found] = []
+        for address in self._addresses(finding):
+            needs = tuple(dict.fromkeys(self._needs(finding, address)))
+            found.append(Found(address, remedy.subject, keep, ignore, needs))
+            found += map(Found, needs)
+        return found
+
+    def _name(self, finding: Finding) -> Name | None:
+        return None if finding.held or finding.counts_loop else self._script.name(finding.key)
+
+    def _addresses(self, finding: Finding) -> list[Address]:
+        if (held := finding.held) is not None:
+            return self._in_each(held.layer, (held.attribute, *held.steps, finding.name))
+        if finding.owner is None:
+            return [Address(finding.scope, (finding.name,))]
+        return self._of_attribute(finding.owner, (finding.name,))
+
+    def _of_attribute(self, owner: Owner, steps: tuple[Step, ...]) -> list[Address]:
+        if id(owner.value) in self._labels:
+            return self._in_each(owner.value, steps)
+        if owner.parent is not None:
+            parent, attribute = owner.parent
+            return self._of_attribute(self._look.owners[parent], (attribute, *steps))
+        if owner.variable is None:
+            return []
+        scope, variable = owner.variable
+        return [Address(scope, (variable, *steps))]
+
+    def _in_each(self, registered: object, steps: tuple[Step, ...]) -> list[Address]:
+        """The look has only the first objects of a class, such as the first layers."""
+        alike = (label for label, one in self._objects.items() if type(one) is type(registered))
+        return [Address(label, steps) for label in alike]
+
+    def _needs(self, finding: Finding, address: Address) -> Iterator[Address]:
+        script, look, name = self._script, self._look, self._name(finding)
+        guarded = script.influence.guarded_by(name) if name else set()
+        guarded &= script.influence.relevant
+        if not guarded:
+            return
+        family = script.family(finding.owner) if finding.owner else ""
+        own = {one for one in guarded if family and script.program.attribute(family, one[1]) == one}
+        yield from (address.beside(attribute) for _, attribute in sorted(own))
+        for key in look.values:
+            if script.name(key) not in guarded - own:
+                continue
+            if (owner := look.owners.get(key[0])) is not None:
+                yield from self._of_attribute(owner, (key[1],))
+            elif key in self._samples[0].summaries:  # else a step sets it before it reads it
+                yield Address(key[0], (key[1],))

@@ -1,0 +1,365 @@
+"""Saves and restores the *found* values: those that the early warning has found to carry over.
+
+Nobody has asked for them to be saved, so saving one must never end training or mislead a restarted
+script.  A value that can't be stored at a boundary is left out, and the user is told once.
+
+A value may *need* others: a variable that says which file is open must not come back without the
+file.  It is saved and restored only if they are too, or are still what the set-up made them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import msgspec
+import torch
+
+from ftrain.checkpoint.formats.codec import Named, decode_tree, encode_tree
+from ftrain.checkpoint.formats.value_types import attributes_of, set_attributes
+from ftrain.runtime.script.handles import is_future, is_handle
+from ftrain.runtime.script.look import Key
+from ftrain.runtime.script.modules import is_scripts
+from ftrain.runtime.script.objects import CONTAINERS, classes, is_atom, is_loader, module_of
+from ftrain.runtime.script.put_back import HeldValue
+from ftrain.runtime.state.models.nested import is_plain_class
+from ftrain.runtime.state.user.addresses import UNSET, Address, Slot
+from ftrain.runtime.state.user.kept import KEPT
+from ftrain.runtime.state.user.kept_instances import Reference
+from ftrain.runtime.state.user.kept_objects import can_store, has_state
+from ftrain.runtime.state.user.storable import (
+    Storable,
+    TooLargeError,
+    UnstorableError,
+    holds_arrays,
+    rebuilt,
+)
+from ftrain.runtime.state.user.user_state import ValueCheck
+
+BYTES_MAX = 32 * 1024 * 1024  # of all values: the training thread may copy them in every step
+# Their state_dict() is a collective, and a boundary may be described on one rank alone.
+_SHARDING = ("torch.distributed.fsdp.", "deepspeed.", "megatron.")
+_STATE = "state_dict()"  # the only key of a dict that stands for an object
+
+
+class Found(msgspec.Struct, frozen=True):
+    """A found value, as snapshots list it.
+
+    Args:
+        subject: its name in messages, which the objects of one class share.  It is "" for a value
+            that is saved only because another one needs it.
+        keep: the advice for saving it with ``ftrain.keep``.
+        ignore: the advice for declaring it harmless.
+        set_up: the digest of its value before training; None if that is not known.
+    """
+
+    address: Address
+    subject: str = ""
+    keep: str = ""
+    ignore: str = ""
+    needs: tuple[Address, ...] = ()
+    set_up: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SetUp:
+    """What the script of this process had made a value before its training began."""
+
+    digest: Callable[[], int | None]
+    is_empty: bool
+    is_setting: bool  # it holds only what a user types, and no array or generator
+
+
+class Circumstances(msgspec.Struct, frozen=True):
+    """What a set-up may depend on.  It tells why a value starts otherwise than in the saved run.
+
+    Args:
+        share: the rank, its replica group, the number of ranks and the batch size.
+        program: a digest of the command and the script's source.
+        launch: the launch's name if the user has said that it differs on purpose, and else "".
+    """
+
+    share: tuple[int, ...] = ()
+    program: int = 0
+    launch: str = ""
+
+
+class Report(Protocol):
+    """Tells the user."""
+
+    def unsaved(self, value: Found, error: Exception) -> None:
+        """A snapshot lacks ``value`` because of ``error``."""
+
+    def not_restored(self, text: str) -> None:
+        """Some saved values start anew."""
+
+
+class FoundValues:
+    """The found values of one run.  It does nothing until :meth:`open` has been called."""
+
+    def __init__(self) -> None:
+        self._report: Report | None = None
+        self._objects: Mapping[str, Any] = {}
+        self._circumstances = Circumstances()
+        self._set_up: Mapping[Key, SetUp] = {}
+        self._check = ValueCheck()
+
+        self._found: dict[Address, Found] = {}
+        self._listed = b""  # the circumstances and the list of them, encoded
+        self._in_place: dict[Address, Reference] = {}  # the objects that steps have not replaced
+        self._too_large: set[Address] = set()
+
+        # What a restore has brought, until the first batch.
+        self._loaded: Mapping[str, Any] = {}
+        self._pending: dict[Address, tuple[bool, bytes]] = {}
+        self._device = torch.device("cpu")
+        self._is_training = False
+        self.restored_keys: set[Key] = set()  # those that the restored values have in a ``Look``
+
+    @property
+    def names(self) -> set[str]:
+        """The names of the variables and attributes."""
+        return {address.name for address in self._found}
+
+    @property
+    def restored_names(self) -> set[str]:
+        """The names of those that a restore has brought, until the first batch."""
+        listed = _decoded(self._loaded)[1] if self._loaded else []
+        addresses = [*self._pending, *(listed[n].address for n in self._loaded.get("values", ()))]
+        return {address.name for address in addresses}
+
+    @property
+    def subjects(self) -> list[str]:
+        """Their names in messages."""
+        return sorted({one.subject for one in self._found.values()} - {""})
+
+    def open(self, report: Report) -> None:
+        """A generation begins, and its restore follows."""
+        self._report, self._is_training = report, False
+
+    def start(self, set_up: Mapping[Key, SetUp], circumstances: Circumstances) -> None:
+        """The script's set-up is over."""
+        self._set_up, self._circumstances = set_up, circumstances
+
+    def follow(self, objects: Mapping[str, Any]) -> None:
+        """Take the registered objects and layers, by the labels that addresses begin with."""
+        self._objects = objects
+
+    def stop(self) -> None:
+        """Save nothing more."""
+        vars(self).update(vars(FoundValues()))
+
+    def add(self, values: Iterable[Found], replaced: Collection[Key] = ()) -> None:
+        """Save ``values`` from now on.  ``replaced``: those whose objects steps have replaced."""
+        for one in values:
+            slot = Slot(one.address, self._objects)
+            set_up = self._set_up.get(slot.key)
+            known = self._found.get(one.address)
+            if known is None and slot.key not in replaced:
+                self._stays(one.address, slot.get())
+            if known is None or one.subject:
+                digest = set_up and set_up.digest()
+                self._found[one.address] = msgspec.structs.replace(one, set_up=digest)
+        self._listed = msgspec.msgpack.encode((self._circumstances, list(self._found.values())))
+
+    def _stays(self, address: Address, value: Any) -> None:
+        if not (is_atom(value) or value is UNSET):
+            self._in_place[address] = Reference(value)
+
+    # ---- saving
+
+    def state(self) -> dict[str, Any]:
+        """The values for a snapshot, which shares their tensors; {} if there are none."""
+        if not self._found:
+            return {}
+        saved: dict[Address, Any] = {
+            address: [in_place, decode_tree(encoded, self._device)]
+            for address, (in_place, encoded) in self._pending.items()
+        }
+        lacking: set[Address] = set()
+        room = float(BYTES_MAX)
+        for address, one in self._found.items():
+            try:
+                room -= self._add_value(saved, one, room)
+            except Exception as error:  # a state_dict() may fail, or a thread change a container
+                lacking.add(address)
+                self._tell(one, error)
+        for one, needed in self._without_needs(lacking):
+            if saved.pop(one.address, None) is not None:
+                why = f"is set together with {needed.name}, which can't be saved"
+                self._tell(one, DoubtError(why))
+        values = {n: saved[address] for n, address in enumerate(self._found) if address in saved}
+        return {"list": self._listed, "values": values}
+
+    def _add_value(self, saved: dict[Address, Any], one: Found, room: float) -> float:
+        """Add the value to ``saved`` if there is something to save, and return its bytes."""
+        address = one.address
+        slot = Slot(address, self._objects)
+        value = slot.get()
+        if value is UNSET or is_future(value) or not KEPT.names.isdisjoint(slot.keys_on_the_way):
+            return 0
+        if address in self._too_large:
+            raise _SilentError
+        in_place = address in self._in_place and self._in_place[address]() is value
+        if not in_place:
+            self._in_place.pop(address, None)
+        if in_place and not (one.subject or can_store(value) or _is_container(value)):
+            return 0  # such as the model, which a new process has too
+        if is_handle(value):
+            raise _SilentError
+        storable = Storable(
+            _state_of(value, in_place=in_place) if has_state(type(value)) else value,
+            self._check,
+            has_factories=in_place,
+            is_own=_is_own,
+            is_replaced=True,
+        )
+        if storable.has_paths:
+            raise DoubtError("holds paths, which a branch of the run must not inherit")
+        if (nbytes := storable.tensor_bytes + storable.other_bytes) > room:
+            raise TooLargeError("is too large to copy in every step")
+        saved[address] = [in_place, Named(storable.tree, one.subject or address.name)]
+        return nbytes
+
+    def _tell(self, one: Found, error: Exception) -> None:
+        if isinstance(error, TooLargeError):  # finding that out again would cost time
+            self._too_large.add(one.address)
+        if self._report and one.subject and not isinstance(error, _SilentError):
+            self._report.unsaved(one, error)
+
+    def _tell_anew(self, text: str) -> None:
+        if self._report:
+            self._report.not_restored(text)
+
+    def _without_needs(self, lacking: set[Address]) -> list[tuple[Found, Address]]:
+        """The values that need one of ``lacking``, directly or not, each with what it needs."""
+        found, pending = [], list(lacking)
+        for needed in pending:
+            for one in self._found.values():
+                if needed in one.needs and one.address not in pending:
+                    found.append((one, needed))
+                    pending.append(one.address)
+        return found
+
+    # ---- restoring
+
+    def load(self, saved: Mapping[str, Any], device: torch.device) -> None:
+        """Take an earlier :meth:`state`.  :meth:`assign` then sets the values."""
+        self._loaded, self._device, self._pending = saved if self._report else {}, device, {}
+        if self._is_training:  # it comes from another replica group
+            self.assign()
+            self.end_restore()
+
+    def assign(self) -> None:
+        """Set the restored values, wherever their function or object exists by now.
+
+        It is called again after start-up code that the values already reflect.
+        """
+        if self._loaded:
+            self._take_up(self._loaded)
+            self._loaded = {}
+        for address, (in_place, encoded) in list(self._pending.items()):
+            slot = Slot(address, self._objects)
+            if not slot.exists or any(map(KEPT.decides, slot.keys_on_the_way)):
+                continue
+            try:
+                _restore(slot, decode_tree(encoded, self._device), in_place=in_place)
+            except Exception as error:  # the script may have been edited
+                del self._pending[address]
+                name = self._found[address].subject or address.name
+                self._tell_anew(f"{name} starts anew, because its saved value {why_not(error)}")
+            if in_place:
+                self._stays(address, slot.get())
+
+    def end_restore(self) -> None:
+        """A batch is about to be drawn, so the values are the script's own again."""
+        self.restored_keys = {Slot(address, self._objects).key for address in self._pending}
+        self._pending, self._is_training = {}, True
+
+    def _take_up(self, saved: Mapping[str, Any]) -> None:
+        """Go on saving the values of ``saved``, and choose those to restore."""
+        then, listed = _decoded(saved)
+        values = {listed[number].address: pair for number, pair in saved["values"].items()}
+        now = self._circumstances
+        is_resized = then.share != now.share
+        is_edited = then.program != now.program or now.launch not in ("", then.launch)
+        anew: set[str | Address] = set()
+        for one in listed if is_resized or is_edited else ():
+            set_up = self._set_up.get(Slot(one.address, self._objects).key)
+            pair = values.get(one.address)
+            if set_up and pair and _starts_anew(one, set_up, pair[1], is_resized=is_resized):
+                anew.add(one.subject or one.address)
+        self.add(listed, replaced={Slot(one.address, self._objects).key for one in listed})
+        dropped = {one.address for one in listed if anew & {one.subject, one.address}}
+        dropped.update(one.address for one, _ in self._without_needs(dropped))
+        self._pending = {
+            address: (in_place, encode_tree(tree))
+            for address, (in_place, tree) in values.items()
+            if address not in dropped
+        }
+        if names := ", ".join(sorted({self._found[one].subject for one in dropped} - {""})):
+            why = "depend on the rank or its batches" if is_resized else "have other initial values"
+            self._tell_anew(f"these values {why}, and start anew: {names}")
+
+
+class DoubtError(UnstorableError):
+    """The value can be stored, but only the user knows whether it should be."""
+
+
+class _SilentError(Exception):
+    """The value is left out, and there is nothing to tell."""
+
+
+def why_not(error: Exception) -> str:
+    """Why a value was not saved or restored, worded to follow its name."""
+    is_worded = isinstance(error, UnstorableError)
+    return str(error) if is_worded else f"raises {type(error).__name__}: {error}"
+
+
+def _decoded(saved: Mapping[str, Any]) -> tuple[Circumstances, list[Found]]:
+    return msgspec.msgpack.decode(saved["list"], type=tuple[Circumstances, list[Found]])
+
+
+def _is_own(kind: type) -> bool:
+    return is_scripts(module_of(kind)) and is_plain_class(kind)
+
+
+def _is_container(value: Any) -> bool:
+    return issubclass(type(value), CONTAINERS)
+
+
+def _state_of(value: Any, *, in_place: bool) -> Any:
+    """The ``state_dict()`` of an object that a restarted script has in the same place."""
+    parts = list(value.modules()) if isinstance(value, torch.nn.Module) else [value]
+    modules = {f"{module_of(kind)}." for part in parts for kind in classes(type(part))}
+    if any(module.startswith(_SHARDING) for module in modules):
+        raise UnstorableError("is sharded")
+    if not in_place or is_loader(type(value)) or isinstance(value, torch.optim.Optimizer):
+        raise UnstorableError(f"holds a {type(value).__name__}")
+    return {_STATE: value.state_dict()}
+
+
+def _starts_anew(one: Found, set_up: SetUp, tree: Any, *, is_resized: bool) -> bool:
+    """Whether the value that this script has set up holds, and not the saved ``tree``."""
+    digest = set_up.digest()
+    differs = None not in (one.set_up, digest) and one.set_up != digest
+    if is_resized:  # arrays that training has added are taken for a rank's batches
+        return differs or (set_up.is_empty and holds_arrays(tree))
+    return differs and set_up.is_setting
+
+
+def _restore(slot: Slot, tree: Any, *, in_place: bool) -> None:
+    live = slot.get()
+    if type(tree) is dict and list(tree) == [_STATE]:
+        if live is not UNSET and live is not None:  # else a start-up hook creates it
+            live.load_state_dict(rebuilt(tree[_STATE]))
+        return
+    value = rebuilt(tree, live)
+    if in_place and type(live) is type(value) and _is_own(type(live)):
+        set_attributes(live, attributes_of(value))
+    elif in_place:  # other code may refer to it
+        with torch.inference_mode(isinstance(live, torch.Tensor) and live.is_inference()):
+            slot.set(HeldValue(live).refill(live, value))
+    else:
+        slot.set(value)
