@@ -26,6 +26,7 @@ Live values:
 - ``objects.py``: looks into objects and classes without calling their properties or methods.
 - ``functions.py``: looks into functions: their closures, defaults and globals.
 - ``plain_values.py``: reads ``a.b`` and ``a[b]`` where that needs no property or operator.
+- ``handles.py``: recognizes futures, threads, queues and files, which belong to their process.
 - ``definitions.py``: takes functions and classes apart, for the keys of cached results.
 - ``positions.py``: reads how far a generator has come, without advancing it.
 - ``budget.py``: the limits on reading objects, counted equally in every process.

@@ -533,8 +533,9 @@ class Rules:
 class Guesses:
     """The names that only word or silence a warning, or a note of the restart check.
 
-    Two things heed a warning once it is given, and both only by being more careful: a trainer with
-    an unsaved value restarts instead of recovering in place, and ``recovery.check=stop`` stops.
+    Three things heed a warning that is not silenced, and all by being more careful: the value is
+    saved if it can be, a trainer restarts instead of recovering in place, and
+    ``recovery.check=stop`` stops.
     """
 
     # ---- The warning about unsaved values, and the restart check

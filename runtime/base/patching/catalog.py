@@ -488,8 +488,9 @@ RESTART_CHECK = _optional(
 )
 UNSAVED_VALUES = _optional(
     "unsaved_values",
-    "values that no snapshot holds get no warning",
-    "Reads the script's variables and source in the first updates",
+    "values that are neither registered nor kept are not saved, and get no warning",
+    "Reads the script's variables and source in the first updates. After a resume, assigns those "
+    "that it has saved",
 )
 RESIZE_WARNING = _optional(
     "resize_warning",

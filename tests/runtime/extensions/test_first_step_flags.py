@@ -9,11 +9,20 @@ import sys
 import pytest
 from test_inventory import named
 from test_library_values import resumed
-from test_unsaved_values import HEAD, defaults, follow_advice, loop, quick_sessions, run, weights
+from test_unsaved_values import (
+    HEAD,
+    defaults,
+    follow_advice,
+    loop,
+    nothing_saved_unasked,
+    quick_sessions,
+    run,
+    weights,
+)
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_saved_unasked")]
 
-__all__ = ["defaults", "quick_sessions", "run"]
+__all__ = ["defaults", "nothing_saved_unasked", "quick_sessions", "run"]
 CLASSES = """
 import torch
 

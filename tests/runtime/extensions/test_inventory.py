@@ -16,13 +16,14 @@ from test_unsaved_values import (
     defaults,
     in_function,
     loop,
+    nothing_saved_unasked,
     quick_sessions,
     run,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_saved_unasked")]
 
-__all__ = ["defaults", "quick_sessions", "run"]
+__all__ = ["defaults", "nothing_saved_unasked", "quick_sessions", "run"]
 SAID = re.compile(r"NOT EXACT: (.*) on rank 0 differs|run may differ: (.*) on rank 0 may not be")
 
 

@@ -7,7 +7,7 @@ from types import ModuleType
 import pytest
 from test_inventory import named, resumed
 from test_inventory_reuse import start
-from test_unsaved_values import HEAD, defaults, loop, quick_sessions, run
+from test_unsaved_values import HEAD, defaults, loop, nothing_saved_unasked, quick_sessions, run
 
 from ftrain.runtime.extensions.checks.restart import generators, resume
 from ftrain.runtime.script import look, modules
@@ -15,9 +15,9 @@ from ftrain.runtime.script.budget import Budget
 from ftrain.runtime.state.values import walker
 from ftrain.runtime.state.values.walker import Change, Walker
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_saved_unasked")]
 
-__all__ = ["defaults", "quick_sessions", "run", "start"]
+__all__ = ["defaults", "nothing_saved_unasked", "quick_sessions", "run", "start"]
 CALLS_MAX = 1_500_000  # of Python functions, for one inventory
 NAMES = "globals().update((f'v{n}', %s) for n in range(%d))"
 WIDE = "types.SimpleNamespace(**{f'a{n}': [n] for n in range(200_000)})"

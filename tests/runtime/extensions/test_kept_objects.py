@@ -7,11 +7,20 @@ import itertools
 
 import pytest
 import torch
-from test_unsaved_values import HEAD, defaults, loop, quick_sessions, run, weights
+from test_unsaved_values import (
+    HEAD,
+    defaults,
+    loop,
+    nothing_saved_unasked,
+    quick_sessions,
+    run,
+    weights,
+)
 
 from ftrain.runtime.state.user.kept import Kept
 
-__all__ = ["defaults", "quick_sessions", "run"]
+__all__ = ["defaults", "nothing_saved_unasked", "quick_sessions", "run"]
+pytestmark = pytest.mark.usefixtures("nothing_saved_unasked")
 EPOCHS = """
 from ftrain.runtime.state.user.kept import KEPT
 def kept():

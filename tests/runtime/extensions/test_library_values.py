@@ -9,13 +9,22 @@ import sys
 import pytest
 import torch
 from test_inventory import named
-from test_unsaved_values import HEAD, defaults, follow_advice, loop, quick_sessions, run, weights
+from test_unsaved_values import (
+    HEAD,
+    defaults,
+    follow_advice,
+    loop,
+    nothing_saved_unasked,
+    quick_sessions,
+    run,
+    weights,
+)
 
 from ftrain.runtime.extensions.checks.restart.reads import ReadWatch
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_saved_unasked")]
 
-__all__ = ["defaults", "quick_sessions", "run"]
+__all__ = ["defaults", "nothing_saved_unasked", "quick_sessions", "run"]
 PACKAGE = """
 import dataclasses, torch
 from . import helpers

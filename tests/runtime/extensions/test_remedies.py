@@ -7,10 +7,19 @@ import sys
 
 import pytest
 from test_inventory import named
-from test_unsaved_values import HEAD, defaults, follow_advice, loop, quick_sessions, run, weights
+from test_unsaved_values import (
+    HEAD,
+    defaults,
+    follow_advice,
+    loop,
+    nothing_saved_unasked,
+    quick_sessions,
+    run,
+    weights,
+)
 
-__all__ = ["defaults", "quick_sessions", "run"]
-pytestmark = pytest.mark.slow
+__all__ = ["defaults", "nothing_saved_unasked", "quick_sessions", "run"]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("nothing_saved_unasked")]
 LIBRARY = """
 import dataclasses, time, torch
 class CudaRNGStatesTracker:

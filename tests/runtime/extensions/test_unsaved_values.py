@@ -19,6 +19,7 @@ from ftrain.configs.parser.resolve import resolve
 from ftrain.runtime import session as session_module
 from ftrain.runtime.extensions.checks.restart import generators
 from ftrain.runtime.extensions.checks.unsaved import check
+from ftrain.runtime.extensions.checks.unsaved.saving import Saving
 from ftrain.runtime.state.user.kept import KEPT
 
 HEAD = """
@@ -145,6 +146,12 @@ def run(tmp_path, capsys, failed_features, quick_sessions):
         return found, set(names), shown
 
     return run
+
+
+@pytest.fixture
+def nothing_saved_unasked(monkeypatch):
+    """For tests of lost values: ftrain names what it finds, as it does a value that it can't save."""
+    monkeypatch.setattr(Saving, "values", lambda *_: [])
 
 
 def follow_advice(source, shown):

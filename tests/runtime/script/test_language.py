@@ -13,7 +13,7 @@ import pytest
 import torch
 from test_inventory import named
 from test_script_imports import scan
-from test_unsaved_values import HEAD, defaults, loop, quick_sessions, run
+from test_unsaved_values import HEAD, defaults, loop, nothing_saved_unasked, quick_sessions, run
 
 from ftrain.checkpoint.formats.codec import decode_tree, encode_tree
 from ftrain.checkpoint.formats.value_types import FrozenDict
@@ -28,9 +28,12 @@ from ftrain.runtime.state.user.loop_variables import LoopVariables
 from ftrain.runtime.state.values.digests import batch_digest
 from ftrain.runtime.state.values.walker import Change, Walker
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
+pytestmark = [
+    pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15"),
+    pytest.mark.usefixtures("nothing_saved_unasked"),
+]
 
-__all__ = ["defaults", "quick_sessions", "run", "scan"]
+__all__ = ["defaults", "nothing_saved_unasked", "quick_sessions", "run", "scan"]
 MODULES = {
     "lazy_settings": "TARGET, LIMIT, HISTORY, TABLE = 2.0, 9, [], {'rate': 0.5}\n"
     "def half(x):\n    return x / 2\n",

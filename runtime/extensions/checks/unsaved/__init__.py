@@ -1,14 +1,16 @@
-"""The early warning: finds values that carry over between steps and are in no snapshot.
+"""Finds values that carry over between steps and are in no snapshot, and has them saved or warns.
 
 Read ``check.py`` first, then ``findings.py``, which combines the live values with an analysis of
-the script's source (``runtime/script/flow/``).  ``ftrain.keep`` and ``recovery.keep``
-(``runtime/extensions/checks/kept_by_name.py``) save the values that the warning names.
+the script's source (``runtime/script/flow/``).  ``runtime/state/user/found.py`` saves what they
+find.  A wrong guess there leaves a value unsaved, and the restart check then reports it.
 
-The warning:
+The search:
 
 - ``check.py``: the observer, which looks at the first steps and warns once per job.
-- ``findings.py``: decides which values to warn of.
-- ``advice.py``: words the remedies.
+- ``findings.py``: decides which values carry over.
+- ``saving.py``: decides which of them are saved.
+- ``set_up.py``: the observer that notes the initial values, and restores the saved ones.
+- ``advice.py``: words the remedies for the rest.
 
 Live values:
 
@@ -19,5 +21,4 @@ The attributes that a trainer's subclass adds:
 
 - ``attributes.py``: saves them once they change.
 - ``places.py``, ``changes.py``: find them, and notice their changes.
-- ``storable.py``: prepares such a value for a snapshot, so that it can't end training.
 """
