@@ -34,6 +34,14 @@ PARTS_MAX = 4096  # attributes or variables that a search takes from one object 
 _KEY_LENGTH_MAX = 4096
 
 
+def weak_reference(value: object) -> weakref.ref[Any]:
+    """Return a weak reference to ``value``, or raise TypeError if it has no usable ones."""
+    # torch 2.11 frees these without clearing their weak references, which crashes the process.
+    if issubclass(type(value), torch.Stream | torch.Event):
+        raise TypeError("a weak reference to a stream or an event is not safe")
+    return weakref.ref(value)
+
+
 class Identity:
     """Identifies an object without keeping it alive.  Two are equal if their object is the same.
 
@@ -41,10 +49,7 @@ class Identity:
     """
 
     def __init__(self, value: object) -> None:
-        # torch 2.11 frees these without clearing their weak references, which crashes the process.
-        if issubclass(type(value), torch.Stream | torch.Event):
-            raise TypeError("a weak reference to a stream or an event is not safe")
-        self._reference = weakref.ref(value)
+        self._reference = weak_reference(value)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Identity) and self._reference() is other._reference()

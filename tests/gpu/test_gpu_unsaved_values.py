@@ -13,7 +13,7 @@ from ftrain.runtime.state.run_state import RunState
 
 
 @pytest.mark.emulated_only  # it counts synchronizations
-def test_gpu_values_are_named_and_kept_without_a_synchronization(tmp_path, monkeypatch, capsys):
+def test_gpu_values_are_saved_and_kept_without_a_synchronization(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(session_module, "_current", None)
     waits = []
@@ -40,7 +40,7 @@ def test_gpu_values_are_named_and_kept_without_a_synchronization(tmp_path, monke
             optimizer.step()
             hidden = output.detach()
             total += hidden
-    assert "may change the results: hidden, generator\n" in capsys.readouterr().err
+    assert "which steps change: hidden, generator\n" in capsys.readouterr().err
     assert set(waits) == {0}
 
 
@@ -75,10 +75,10 @@ class Router(torch.nn.Module):
 
 @pytest.mark.emulated_only  # it counts synchronizations
 @pytest.mark.parametrize(
-    ("experts", "left", "is_named"), [(256, 0.0, False), (256, 1.0, True), (4096, 1.0, True)]
+    ("experts", "left", "is_saved"), [(256, 0.0, False), (256, 1.0, True), (4096, 1.0, True)]
 )
-def test_a_counter_is_named_unless_each_step_resets_all_of_it(
-    tmp_path, monkeypatch, capsys, experts, left, is_named
+def test_a_counter_is_saved_unless_each_step_resets_all_of_it(
+    tmp_path, monkeypatch, experts, left, is_saved
 ):
     """Element 1 is in no sample of a larger tensor. The GPU is behind at the last look."""
     monkeypatch.chdir(tmp_path)
@@ -104,6 +104,6 @@ def test_a_counter_is_named_unless_each_step_resets_all_of_it(
             model.bias -= 0.01 * model.load
             model.load *= factors
             torch.cuda.synchronize()
-    assert ("may change the results: model.load\n" in capsys.readouterr().err) == is_named
-    assert session._lifecycle.run.reset_names == ([] if is_named else ["model.load"])
+    assert session._lifecycle.run.found.subjects == ["model.load"] * is_saved
+    assert session._lifecycle.run.reset_names == ([] if is_saved else ["model.load"])
     assert set(waits) == {0}

@@ -9,7 +9,7 @@ file.  It is saved and restored only if they are too, or are still what the set-
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -36,6 +36,7 @@ from ftrain.runtime.state.user.storable import (
     rebuilt,
 )
 from ftrain.runtime.state.user.user_state import ValueCheck
+from ftrain.runtime.state.values.walker import Holds, Reading
 
 BYTES_MAX = 32 * 1024 * 1024  # of all values: the training thread may copy them in every step
 # Their state_dict() is a collective, and a boundary may be described on one rank alone.
@@ -66,9 +67,18 @@ class Found(msgspec.Struct, frozen=True):
 class SetUp:
     """What the script of this process had made a value before its training began."""
 
-    digest: Callable[[], int | None]
+    reading: Reading
     is_empty: bool
-    is_setting: bool  # it holds only what a user types, and no array or generator
+
+    @property
+    def is_setting(self) -> bool:
+        """Whether it holds only what a user types, and no array or generator."""
+        return not self.reading.holds & (Holds.ARRAYS | Holds.GENERATORS)
+
+    def digest(self, *, wait: bool) -> int | None:
+        """None if it is too large, or if its sample is still on a GPU and ``wait`` is False."""
+        reading = self.reading
+        return reading.digest if not reading.left_out and (wait or reading.ready) else None
 
 
 class Circumstances(msgspec.Struct, frozen=True):
@@ -159,7 +169,7 @@ class FoundValues:
             if known is None and slot.key not in replaced:
                 self._stays(one.address, slot.get())
             if known is None or one.subject:
-                digest = set_up and set_up.digest()
+                digest = set_up and set_up.digest(wait=not self._is_training)
                 self._found[one.address] = msgspec.structs.replace(one, set_up=digest)
         self._listed = msgspec.msgpack.encode((self._circumstances, list(self._found.values())))
 
@@ -322,7 +332,8 @@ def _decoded(saved: Mapping[str, Any]) -> tuple[Circumstances, list[Found]]:
 
 
 def _is_own(kind: type) -> bool:
-    return is_scripts(module_of(kind)) and is_plain_class(kind)
+    """Whether a restore may make its objects anew.  The script itself has to make kept ones."""
+    return is_scripts(module_of(kind)) and is_plain_class(kind) and not KEPT.has_objects_of(kind)
 
 
 def _is_container(value: Any) -> bool:
@@ -342,7 +353,7 @@ def _state_of(value: Any, *, in_place: bool) -> Any:
 
 def _starts_anew(one: Found, set_up: SetUp, tree: Any, *, is_resized: bool) -> bool:
     """Whether the value that this script has set up holds, and not the saved ``tree``."""
-    digest = set_up.digest()
+    digest = set_up.digest(wait=True)
     differs = None not in (one.set_up, digest) and one.set_up != digest
     if is_resized:  # arrays that training has added are taken for a rank's batches
         return differs or (set_up.is_empty and holds_arrays(tree))

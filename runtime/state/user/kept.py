@@ -245,6 +245,10 @@ class Kept:
         self._ignored[place.name] = place, holder
         self.names.add(place.name)
 
+    def has_objects_of(self, kind: type) -> bool:
+        """Whether attributes of an object of this class are kept, or were in the saved run."""
+        return kind.__qualname__ in self._objects
+
     def decides(self, name: tuple[object, str]) -> bool:
         """Whether ``name`` is ignored, or is kept and has a value in the restored snapshot."""
         places = self._places().items() if name in self.names else ()

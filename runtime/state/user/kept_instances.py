@@ -12,14 +12,16 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any
 
+from ftrain.runtime.script.objects import weak_reference
+
 
 class Reference:
     """Returns ``value`` for as long as something else refers to it, and then None."""
 
     def __init__(self, value: object) -> None:
         try:
-            self._weak: weakref.ref[Any] | None = weakref.ref(value)
-        except TypeError:  # a namespace, a cell, or an object with slots
+            self._weak: weakref.ref[Any] | None = weak_reference(value)
+        except TypeError:  # a namespace, a cell, a stream, or an object with slots
             self._weak, self._value = None, value
 
     def __call__(self) -> Any:

@@ -53,6 +53,7 @@ def test_a_new_launch_is_restored_or_changed_or_names_what_it_lost(tmp_path, cap
 @pytest.mark.end_to_end
 def test_a_new_node_names_what_only_its_rank_had(tmp_path):
     tokens = "--local-nodes=2", "faults=kill_node", "faults.node=1", "faults.at_step=8"
+    tokens += ("launch.disabled_features=[unsaved_values]",)  # or else it is saved
     launch = run(tmp_path, *tokens, loses="best", stop_at=12, checks=["differs"])
     assert results(launch, "incident") == [("differs", "best on rank 1")]
     assert "in main(), add ftrain.keep(lambda: best)" in launch.shown

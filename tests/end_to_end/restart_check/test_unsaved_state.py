@@ -1,4 +1,4 @@
-"""Under each framework unsaved state is named, and the advised lines make a restart exact."""
+"""Under each framework the values that carry over are saved, so a restart is exact."""
 
 import re
 from subprocess import PIPE, STDOUT
@@ -11,7 +11,7 @@ from s3_server import free_port
 JOB = (JOBS / "unsaved_job.py").read_text()
 NAMED = {
     "transformers": "Cooling._temperature",
-    "lightning": "Net.previous Decay.epochs",
+    "lightning": "Net.previous",
     "accelerate": "scheduler completed_steps",
     "deepspeed": "memory",
 }
@@ -44,23 +44,15 @@ def alone(folder):
     return shown
 
 
-def names_in(shown):
-    (names,) = re.findall(r"may change the results: (.*)", shown)
-    return set(names.split(", "))
-
-
 @pytest.mark.parametrize("framework", NAMED)
-def test_the_advice_makes_a_restart_exact(tmp_path, framework):
+def test_a_restart_of_the_unchanged_script_is_exact(tmp_path, framework):
     shown = alone(undisturbed := prepare(tmp_path / "undisturbed", framework))
-    assert names_in(shown) == set(NAMED[framework].split())
-    advised = JOB
-    for where, line in re.findall(r"^  (.*), add: (.*)$", shown, re.M):
-        assert f"# ADVICE {where}\n" in JOB
-        advised = advised.replace(f"# ADVICE {where}\n", f"{line}\n")
+    (names,) = re.findall(r"which steps change: (.*)", shown)
+    assert set(names.split(", ")) == set(NAMED[framework].split())
     (prepare(killed := tmp_path / "killed", framework) / "kill").touch()
     lapses = ("final",) if framework == "accelerate" else ()  # it breaks after an update
     with launched(
-        killed, advised, "launch.threads_per_rank=1", checks=["exact"], lapses=lapses
+        killed, JOB, "launch.threads_per_rank=1", checks=["exact"], lapses=lapses
     ) as launch:
         assert launch.wait(280) == 0
         assert "are in no snapshot" not in launch.shown

@@ -1,24 +1,27 @@
-"""A launch names unsaved values once, whatever the number of ranks and restarts."""
+"""A launch saves the values that carry over and names the others once, on all ranks."""
 
 import pytest
 from launching import launched, run_launch
 from locations import ROOT
 
 SCRIPT = """
-import os, signal, torch, ftrain
+import itertools, os, signal, torch, ftrain
 torch.distributed.init_process_group("gloo")
 rank = torch.distributed.get_rank()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 upcoming, updates = torch.randn(8, 4), 0
-load = torch.zeros(4)
+load, ones = torch.zeros(4), itertools.repeat(1)
 session = ftrain.Session(model=model, optimizer=optimizer, total_steps={steps})
-known = sorted(session._lifecycle.run.unsaved_names) + session._lifecycle.run.reset_names
+known = []
 for step, _ in session.steps():
     if (rank, step) == (1, 8) and not os.path.exists("killed"):
         open("killed", "w").close()
         os.kill(os.getpid(), signal.SIGKILL)
-    load += 1
+    if not known:
+        run = session._lifecycle.run
+        known = [*run.found.subjects, *run.unsaved_names, *run.reset_names]
+    load += next(ones)
     model(upcoming * load).square().mean().backward()
     load.zero_()
     upcoming = torch.randn(8, 4)
@@ -27,26 +30,26 @@ for step, _ in session.steps():
     updates += 1
     if updates == 100:
         break
-open(f"known{{rank}}", "w").write(" ".join(known))
+open(f"known{{rank}}", "w").write(" ".join([*known, str(updates)]))
 torch.distributed.destroy_process_group()
 """
 
 
 @pytest.mark.end_to_end
-def test_one_warning_for_each_launch(tmp_path):
-    with launched(
-        tmp_path, SCRIPT.format(steps=16), "--nproc-per-node=2", checks=["differs"]
-    ) as launch:
+def test_values_are_saved_or_named_once_for_each_launch(tmp_path):
+    script = SCRIPT.format(steps=16)
+    with launched(tmp_path, script, "--nproc-per-node=2", checks=["exact"]) as launch:
         assert launch.wait() == 0
-        assert launch.shown.count("are in no snapshot") == 1
-        assert "add: ftrain.keep(lambda: (upcoming, updates))" in launch.shown
+        assert launch.shown.count("which steps change: upcoming, updates\n") == 1
+        assert launch.shown.count("may change the results: ones\n") == 1
         known = [path.read_text() for path in tmp_path.glob("known?")]
-        assert known == ["upcoming updates load"] * 2
-    edited = SCRIPT.format(steps=24).replace("    upcoming = torch.randn(8, 4)\n", "")
-    with launched(tmp_path, edited, "--nproc-per-node=2", resume_differs=True) as launch:
+        assert known == ["upcoming updates ones load 16"] * 2
+    edited = SCRIPT.format(steps=24).replace("next(ones)", "1")
+    with launched(tmp_path, edited, "--nproc-per-node=2") as launch:
         assert launch.wait() == 0
-        assert launch.shown.count("may change the results: updates\n") == 1
-    assert [one.read_text() for one in launch.run_dir.glob("state/unsaved/*")] == ["updates"]
+        assert "are in no snapshot" not in launch.shown
+    assert [path.read_text() for path in tmp_path.glob("known?")] == ["upcoming updates 24"] * 2
+    assert [one.read_text() for one in launch.run_dir.glob("state/unsaved/*")] == [""]
 
 
 IN_PLACE = """
@@ -62,19 +65,18 @@ def main():
         _calls += 1
         (model(torch.ones(4)).sum() / len(seen) / _calls.item()).backward()
         optimizer.step()
-    assert seen == list(range(16)), seen
+    assert (seen, _calls) == (list(range(16)), 16), (seen, _calls)
 main()
 """
 
 
 @pytest.mark.end_to_end
-def test_a_rollback_in_place_restores_kept_variables_and_does_not_warn_again(tmp_path):
+def test_a_rollback_in_place_restores_kept_and_found_variables(tmp_path):
     fault = "faults.schedule=[{kind:nan_once,at_step:8}]"
-    with launched(tmp_path, IN_PLACE, fault, checks=["differs"]) as launch:
+    with launched(tmp_path, IN_PLACE, fault, checks=["exact"]) as launch:
         assert launch.wait() == 0
         assert "Rolled back in place" in launch.shown
-        assert "Check: differs (_calls on rank 0)" in launch.shown  # no name excuses a tensor
-        assert launch.shown.count("may change the results: _calls\n") == 1
+        assert launch.shown.count("which steps change: _calls\n") == 1  # no name excuses a tensor
 
 
 @pytest.mark.end_to_end

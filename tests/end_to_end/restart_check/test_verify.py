@@ -89,7 +89,7 @@ def test_a_prefetched_batch_in_a_local_variable_is_caught(tmp_path):
     assert result["difference"]["step"] == result["resumed_at"][0]
     assert result["difference"]["name"] == "model/weight"
     assert "session.state" in result["remedy"]
-    assert result["unsaved"] == ["count"]
+    assert result["unsaved"] == []  # the counter is saved
     assert "run 4 of 4" in done.stderr
     assert Path(result["directory"], "run2", READS_FILE).read_text() == f"{tmp_path / 'log'}\0"
 

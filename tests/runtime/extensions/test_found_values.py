@@ -87,9 +87,9 @@ OF_THE_PROCESS = {
         "    model.register_forward_hook(lambda *args: args[-1] / 2)\n    has_hook = True",
     ),
     "a flag of the first step": loop(
-        "is_ready, first = False, None\ndef ready():\n    model.temperature = 2.0",
-        "first = step if first is None else first\n"
-        "if step == first and not is_ready:\n    ready()\n    is_ready = True",
+        "is_ready = False\ndef ready():\n"
+        "    model.layer.forward = lambda x: x @ model.layer.weight.T",
+        "if not is_ready:\n    ready()\nif step % 100 == 0:\n    is_ready = True",
     ),
 }
 
@@ -147,10 +147,10 @@ def test_a_future_is_neither_saved_nor_named(run, line):
 
 def test_a_queue_is_named_if_steps_take_from_it(run):
     before = "import queue\nready, logs = queue.Queue(), queue.Queue()\nready.put(1)"
-    body = loop(before, "scale = 1 / ready.get()", "ready.put(1 / scale + 1)\nlogs.put(step)")
+    end = "ready.put(1 / scale + 1)\nlogs.put(step)"
+    body = loop(before, "scale = 1 / ready.get()", end, after="del STEPS")
     _, names, shown = resumed(run, body)
     assert names == {"ready"}
-    print(shown)
     assert "the resumed run may differ: ready" in shown
     assert "keep" not in shown
 
@@ -240,7 +240,8 @@ while session.begin_step():
 
 
 PROFILED = loop(
-    "profiled = {'steps': 0, 'by': logging.root}\ntools = types.SimpleNamespace(seen=[logging.root])",
+    "profiled = {'steps': 0, 'by': logging.root}\n"
+    "tools = types.SimpleNamespace(seen=[logging.root])",
     end="profiled['steps'] += 1\ntools.seen.append(step)\n"
     "gc.set_debug(0 * profiled['steps'] * len(tools.seen))",
 )

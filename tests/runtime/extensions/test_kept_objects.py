@@ -11,7 +11,6 @@ from test_unsaved_values import (
     HEAD,
     defaults,
     loop,
-    nothing_saved_unasked,
     quick_sessions,
     run,
     weights,
@@ -19,8 +18,7 @@ from test_unsaved_values import (
 
 from ftrain.runtime.state.user.kept import Kept
 
-__all__ = ["defaults", "nothing_saved_unasked", "quick_sessions", "run"]
-pytestmark = pytest.mark.usefixtures("nothing_saved_unasked")
+__all__ = ["defaults", "quick_sessions", "run"]
 EPOCHS = """
 from ftrain.runtime.state.user.kept import KEPT
 def kept():

@@ -50,7 +50,13 @@ print(json.dumps(found))
 """
 EXTENSIONS = "ftrain.runtime.extensions"
 OFF_IN_CORE = (
-    *("checks.restart", "checks.restorable", "checks.unsaved.check", "fast_restart.cache"),
+    *(
+        "checks.restart",
+        "checks.restorable",
+        "checks.unsaved.check",
+        "checks.unsaved.set_up",
+        "fast_restart.cache",
+    ),
     *("fast_restart.initial_weights", "fast_restart.warm_up", "numerics.clipping"),
     *("numerics.overflows", "numerics.spikes", "resize.per_rank_state"),
 )

@@ -150,7 +150,7 @@ def run(tmp_path, capsys, failed_features, quick_sessions):
 
 @pytest.fixture
 def nothing_saved_unasked(monkeypatch):
-    """For tests of lost values: ftrain names what it finds, as it does a value that it can't save."""
+    """For tests of lost values: ftrain only names what it finds, as if it could not save it."""
     monkeypatch.setattr(Saving, "values", lambda *_: [])
 
 

@@ -1,4 +1,4 @@
-"""A script with unsaved state, for each framework.  ``ADVICE`` marks where a line may be added."""
+"""A script with state that it neither registers nor keeps, for each framework."""
 
 import hashlib
 import json
@@ -27,7 +27,6 @@ def transformers():
     class Cooling(hf.TrainerCallback):
         def __init__(self):
             self._temperature, self.printed, self.began = 1.0, 0, time.time()
-            # ADVICE at the end of Cooling.__init__()
 
         def on_step_begin(self, args, state, control, model, **_):
             self.began = time.time()
@@ -61,7 +60,6 @@ def lightning():
             super().__init__()
             self.layer, self.previous = torch.nn.Linear(4, 1), torch.zeros(2, 4)
             self.losses, self.saved = [], 0
-            # ADVICE at the end of Net.__init__()
 
         def training_step(self, batch):
             kill_at(self.global_step)
@@ -89,7 +87,6 @@ def lightning():
 
         def __init__(self):
             self.epochs = 0
-            # ADVICE at the end of Decay.__init__()
 
         def on_train_start(self, trainer, module):
             self.epochs = 0
@@ -114,7 +111,6 @@ def accelerate():
     loader = torch.utils.data.DataLoader(torch.randn(20, 4), 2)
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
     session, completed_steps = ftrain.Session(model=model, optimizer=optimizer, data=loader), 0
-    # ADVICE before the training loop in accelerate()
     for step, batch in session.steps():
         kill_at(step)
         with accelerator.accumulate(model):
@@ -148,7 +144,6 @@ def deepspeed():
     )
     session = ftrain.Session(model=engine, optimizer=optimizer, total_steps=STEPS)
     memory = torch.ones(2, 4)
-    # ADVICE before the training loop in deepspeed()
     for step, _ in session.steps():
         kill_at(step)
         output = engine(memory)

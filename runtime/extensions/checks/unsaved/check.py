@@ -182,6 +182,8 @@ class UnsavedObserver(StepObserver):
                 unsaved.append(remedy)
         found.state()  # it tells now of a value that can't be stored
         self._pass_on(_FOUND_FOLDER, found.subjects)
+        if found.subjects != known:  # the next periodic snapshot may be minutes away
+            self._generation.backend.request_snapshot()
         changed = [one for one in dict.fromkeys(changed) if one not in self._run.unsaved_names]
         if changed and not (self._environment.rank or group_of(self._environment)):
             note(f"snapshots now include these values, which steps change: {', '.join(changed)}")

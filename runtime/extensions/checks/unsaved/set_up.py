@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from functools import partial
 from typing import Any
 from weakref import WeakSet
 
@@ -30,7 +29,6 @@ from ftrain.runtime.script.source import text_of
 from ftrain.runtime.state.data.resharding import batch_size_of
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user.found import Circumstances, Found, SetUp
-from ftrain.runtime.state.values.walker import Holds, Reading
 from ftrain.runtime.step.generation import note
 from ftrain.runtime.step.observers.base import Order, StepObserver, observer
 from ftrain.runtime.step.observers.views import StepView
@@ -103,17 +101,8 @@ class _Console:
 
 
 def _set_up(look: Look, run: RunState) -> dict[Key, SetUp]:
-    found = {}
-    values = look.values | look.held
-    for key, reading in read_values(look, run).items():
-        is_setting = not reading.holds & (Holds.ARRAYS | Holds.GENERATORS)
-        set_up = SetUp(partial(_digest, reading), _is_empty(values[key]), is_setting)
-        found[look.own_key(key)] = set_up
-    return found
-
-
-def _digest(reading: Reading) -> int | None:
-    return None if reading.left_out else reading.digest
+    values, readings = look.values | look.held, read_values(look, run)
+    return {look.own_key(key): SetUp(one, _is_empty(values[key])) for key, one in readings.items()}
 
 
 def _is_empty(value: Any) -> bool:
