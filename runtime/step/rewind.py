@@ -54,6 +54,7 @@ class Rewind:
         self._tensors = _KeptTensors(training, lifecycle.generation.environment.local_world_size)
         self._user_state = ExitStack()  # closing it resets session.state
         remember(lifecycle.run.user, self._user_state)
+        self._user_state.callback(lifecycle.run.found.assign)
         KEPT.remember(self._user_state, training.device)
 
     def undo(self) -> None:
