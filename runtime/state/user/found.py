@@ -266,7 +266,7 @@ class FoundValues:
 
         It is called again after start-up code that the values already reflect.
         """
-        if self._loaded:
+        if self._loaded and self._circumstances.share:  # else the set-up is not over
             self._take_up(self._loaded)
             self._loaded = {}
         for address, (in_place, encoded) in list(self._pending.items()):

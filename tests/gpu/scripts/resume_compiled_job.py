@@ -67,7 +67,7 @@ def whole_step(model):
     with torch.cuda.stream(stream):  # torch needs a warm-up
         update()
     torch.cuda.current_stream().wait_stream(stream)
-    loss.zero_()
+    ftrain.ignore(lambda: (inputs, loss))  # each replay sets them first
 
     def capture():
         graph = torch.cuda.CUDAGraph()
@@ -77,10 +77,7 @@ def whole_step(model):
         def train(x):
             inputs.copy_(x)
             graph.replay()
-            found = loss.clone()
-            inputs.zero_()  # or the restart check takes them for state that was lost
-            loss.zero_()
-            return found
+            return loss.clone()
 
         return train
 

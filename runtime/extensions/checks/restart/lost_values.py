@@ -65,6 +65,7 @@ _SET_UP_REMEDY = "create it in the same way in every process, before the Session
 _BUFFER_REMEDY = "no snapshot holds a non-persistent buffer, so fill it alike in every process"
 _STATE_REMEDY = "don't overwrite it after the Session is made: use session.state.setdefault()"
 _STRUCTURE_REMEDY = "set it up in the same way in every process, or from session.step"
+_CHANGED_SINCE_REMEDY = "it was restored, and then changed by the set-up or by a thread"
 _FLAG_REMEDY = "ignore this if the flag only guards a process's set-up, which keeping it would skip"
 
 
@@ -396,6 +397,9 @@ class Suspects:
         if severity is None:
             return None
         note = self._note(severity, finding, entry.item)
+        was_restored = (_last_name(entry), then.digest) in self._numbers
+        if was_restored and finding.owner is not None and finding.owner.saved:
+            note = Note(severity, subject, _CHANGED_SINCE_REMEDY)
         return Suspect(note, entry.label, then.digest, digest, **limits)
 
     def _lazy_import(self, entry: Entry, now: Reading, then: Stored) -> Suspect | None:

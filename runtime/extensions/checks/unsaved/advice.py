@@ -252,7 +252,7 @@ def _obstacle(finding: Finding, look: Look) -> str:
     if is_queue(value):
         return (
             "a restart loses the queue's items; register an object whose state_dict() says what "
-            "steps have taken from it, and have the producer go on from there"
+            "steps have taken from it, have the producer go on from there, and ignore the queue"
         )
     return f"ftrain can't store all of it; {_STATE_DICT}: {_register('name=that', look)}"
 
