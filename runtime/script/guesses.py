@@ -650,6 +650,7 @@ class StartGuesses:
 # ---- Rules that combine several lists
 
 _PATH_LENGTH_MAX = 512
+_SECRET_LENGTH_MAX = 4096
 _HARMLESS_SETTINGS = (
     Rules.LOGGING_SETTINGS
     | Rules.EVALUATING_SETTINGS
@@ -683,6 +684,14 @@ def is_path(value: object) -> bool:
     if type(value) is str:
         return len(value) <= _PATH_LENGTH_MAX and bool(Rules.PATH.fullmatch(value))
     return issubclass(type(value), PurePath)
+
+
+def is_secret(name: object, value: object) -> bool:
+    """Whether ``value`` is a text whose name or form is that of a secret."""
+    if type(value) is not str or not 0 < len(value) <= _SECRET_LENGTH_MAX:
+        return False
+    by_name = type(name) is str and Rules.SECRET_NAME.search(name)
+    return bool(by_name or Rules.SECRET_IN_ERROR.search(value))
 
 
 def is_near_now(seconds: float) -> bool:

@@ -15,9 +15,11 @@ from typing import Any, Protocol
 
 import msgspec
 import torch
+from msgspec.structs import replace
 
 from ftrain.checkpoint.formats.codec import Named, decode_tree, encode_tree
 from ftrain.checkpoint.formats.value_types import attributes_of, set_attributes
+from ftrain.runtime.script.guesses import is_secret
 from ftrain.runtime.script.handles import is_future, is_handle
 from ftrain.runtime.script.look import Key
 from ftrain.runtime.script.modules import is_scripts
@@ -36,11 +38,12 @@ from ftrain.runtime.state.user.storable import (
     rebuilt,
 )
 from ftrain.runtime.state.user.user_state import ValueCheck
-from ftrain.runtime.state.values.walker import Holds, Reading
+from ftrain.runtime.state.values.walker import Reading
 
 BYTES_MAX = 32 * 1024 * 1024  # of all values: the training thread may copy them in every step
 # Their state_dict() is a collective, and a boundary may be described on one rank alone.
 _SHARDING = ("torch.distributed.fsdp.", "deepspeed.", "megatron.")
+_PER_RANK = "depend on the rank or its batches"
 _STATE = "state_dict()"  # the only key of a dict that stands for an object
 
 
@@ -53,6 +56,7 @@ class Found(msgspec.Struct, frozen=True):
         keep: the advice for saving it with ``ftrain.keep``.
         ignore: the advice for declaring it harmless.
         set_up: the digest of its value before training; None if that is not known.
+        outline: the same without its tensors' elements, which may be random.
     """
 
     address: Address
@@ -61,6 +65,7 @@ class Found(msgspec.Struct, frozen=True):
     ignore: str = ""
     needs: tuple[Address, ...] = ()
     set_up: int | None = None
+    outline: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +76,9 @@ class SetUp:
     is_empty: bool
 
     @property
-    def is_setting(self) -> bool:
-        """Whether it holds only what a user types, and no array or generator."""
-        return not self.reading.holds & (Holds.ARRAYS | Holds.GENERATORS)
+    def outline(self) -> int | None:
+        """The digest without the tensors' elements; None if the value is too large."""
+        return None if self.reading.left_out else self.reading.host_digest
 
     def digest(self, *, wait: bool) -> int | None:
         """None if it is too large, or if its sample is still on a GPU and ``wait`` is False."""
@@ -85,14 +90,16 @@ class Circumstances(msgspec.Struct, frozen=True):
     """What a set-up may depend on.  It tells why a value starts otherwise than in the saved run.
 
     Args:
-        share: the rank, its replica group, the number of ranks and the batch size.
+        share: the rank, its replica group and the number of ranks.
         program: a digest of the command and the script's source.
         launch: the launch's name if the user has said that it differs on purpose, and else "".
+        batching: the batch size and the batches of an epoch; () until the loop has started.
     """
 
     share: tuple[int, ...] = ()
     program: int = 0
     launch: str = ""
+    batching: tuple[int | None, ...] = ()
 
 
 class Report(Protocol):
@@ -123,6 +130,7 @@ class FoundValues:
         # What a restore has brought, until the first batch.
         self._loaded: Mapping[str, Any] = {}
         self._pending: dict[Address, tuple[bool, bytes]] = {}
+        self._batches: dict[Address, object] = {}  # pending, and the batching that they need
         self._device = torch.device("cpu")
         self._is_training = False
         self.restored_keys: set[Key] = set()  # those that the restored values have in a ``Look``
@@ -152,6 +160,13 @@ class FoundValues:
         """The script's set-up is over."""
         self._set_up, self._circumstances = set_up, circumstances
 
+    def start_loop(self, batching: tuple[int | None, ...]) -> None:
+        """The data is known, which a trainer has not made by the end of the set-up."""
+        self._circumstances = replace(self._circumstances, batching=batching)
+        self._list()
+        batches, self._batches = self._batches, {}
+        self._drop({address for address, then in batches.items() if then != batching}, _PER_RANK)
+
     def follow(self, objects: Mapping[str, Any]) -> None:
         """Take the registered objects and layers, by the labels that addresses begin with."""
         self._objects = objects
@@ -170,7 +185,11 @@ class FoundValues:
                 self._stays(one.address, slot.get())
             if known is None or one.subject:
                 digest = set_up and set_up.digest(wait=not self._is_training)
-                self._found[one.address] = msgspec.structs.replace(one, set_up=digest)
+                outline = set_up and set_up.outline
+                self._found[one.address] = replace(one, set_up=digest, outline=outline)
+        self._list()
+
+    def _list(self) -> None:
         self._listed = msgspec.msgpack.encode((self._circumstances, list(self._found.values())))
 
     def _stays(self, address: Address, value: Any) -> None:
@@ -225,6 +244,8 @@ class FoundValues:
             is_own=_is_own,
             is_replaced=True,
         )
+        if storable.has_secrets or is_secret(address.name, value):
+            raise DoubtError("may hold a secret, which the checkpoints would show")
         if storable.has_paths:
             raise DoubtError("holds paths, which a branch of the run must not inherit")
         if (nbytes := storable.tensor_bytes + storable.other_bytes) > room:
@@ -271,7 +292,8 @@ class FoundValues:
             self._loaded = {}
         for address, (in_place, encoded) in list(self._pending.items()):
             slot = Slot(address, self._objects)
-            if not slot.exists or any(map(KEPT.decides, slot.keys_on_the_way)):
+            is_due = slot.exists and address not in self._batches
+            if not is_due or any(map(KEPT.decides, slot.keys_on_the_way)):
                 continue
             try:
                 _restore(slot, decode_tree(encoded, self._device), in_place=in_place)
@@ -292,24 +314,32 @@ class FoundValues:
         then, listed = _decoded(saved)
         values = {listed[number].address: pair for number, pair in saved["values"].items()}
         now = self._circumstances
-        is_resized = then.share != now.share
+        is_resized = then.share != now.share or now.batching not in ((), then.batching)
         is_edited = then.program != now.program or now.launch not in ("", then.launch)
-        anew: set[str | Address] = set()
-        for one in listed if is_resized or is_edited else ():
-            set_up = self._set_up.get(Slot(one.address, self._objects).key)
-            pair = values.get(one.address)
-            if set_up and pair and _starts_anew(one, set_up, pair[1], is_resized=is_resized):
-                anew.add(one.subject or one.address)
         self.add(listed, replaced={Slot(one.address, self._objects).key for one in listed})
-        dropped = {one.address for one in listed if anew & {one.subject, one.address}}
-        dropped.update(one.address for one, _ in self._without_needs(dropped))
         self._pending = {
-            address: (in_place, encode_tree(tree))
-            for address, (in_place, tree) in values.items()
-            if address not in dropped
+            address: (in_place, encode_tree(tree)) for address, (in_place, tree) in values.items()
         }
+        anew: set[Address] = set()
+        for one in (one for one in listed if one.address in values):
+            own = self._found[one.address]
+            set_up = self._set_up.get(Slot(one.address, self._objects).key)
+            # Arrays that training has put into an empty place are taken for a rank's batches.
+            is_batch = bool(set_up and set_up.is_empty) and holds_arrays(values[one.address][1])
+            is_of_rank = is_resized and (is_batch or _differ(one.set_up, own.set_up))
+            if is_of_rank or (is_edited and _differ(one.outline, own.outline)):
+                anew.add(one.address)
+            elif is_batch and not now.batching:
+                self._batches[one.address] = then.batching
+        self._drop(anew, _PER_RANK if is_resized else "have other initial values")
+
+    def _drop(self, addresses: set[Address], why: str) -> None:
+        """Don't restore these values, the same ones of other objects, and those that need them."""
+        subjects = {self._found[address].subject for address in addresses} - {""}
+        dropped = addresses | {at for at, one in self._found.items() if one.subject in subjects}
+        dropped.update(one.address for one, _ in self._without_needs(dropped))
+        self._pending = {at: one for at, one in self._pending.items() if at not in dropped}
         if names := ", ".join(sorted({self._found[one].subject for one in dropped} - {""})):
-            why = "depend on the rank or its batches" if is_resized else "have other initial values"
             self._tell_anew(f"these values {why}, and start anew: {names}")
 
 
@@ -351,13 +381,8 @@ def _state_of(value: Any, *, in_place: bool) -> Any:
     return {_STATE: value.state_dict()}
 
 
-def _starts_anew(one: Found, set_up: SetUp, tree: Any, *, is_resized: bool) -> bool:
-    """Whether the value that this script has set up holds, and not the saved ``tree``."""
-    digest = set_up.digest(wait=True)
-    differs = None not in (one.set_up, digest) and one.set_up != digest
-    if is_resized:  # arrays that training has added are taken for a rank's batches
-        return differs or (set_up.is_empty and holds_arrays(tree))
-    return differs and set_up.is_setting
+def _differ(then: int | None, now: int | None) -> bool:
+    return None not in (then, now) and then != now
 
 
 def _restore(slot: Slot, tree: Any, *, in_place: bool) -> None:

@@ -24,7 +24,7 @@ from ftrain.checkpoint.formats.value_types import (
 )
 from ftrain.comms.errors import StateError
 from ftrain.runtime.script.budget import Budget
-from ftrain.runtime.script.guesses import is_path
+from ftrain.runtime.script.guesses import is_path, is_secret
 from ftrain.runtime.script.objects import ATOMS
 from ftrain.runtime.state.models.nested import is_plain_class
 from ftrain.runtime.state.tensors.sharding import is_dtensor
@@ -71,7 +71,7 @@ class Storable:
             self._unshared = {id(value), *_unshared_objects(attributes_of(value), is_own)}
         self.tensor_bytes = 0.0  # infinite with a DTensor, which can't be part of the small state
         self.other_bytes = 0
-        self.has_paths = False
+        self.has_paths = self.has_secrets = False
         self._check, self._has_factories, self._items = check, has_factories, 0
         self.tree = self._convert(value, 0)
 
@@ -80,7 +80,9 @@ class Storable:
         self._count(1)
         if kind in ATOMS:
             self.other_bytes += len(value) if kind in (str, bytes) else 0
-            self.has_paths |= kind is str and is_path(value)
+            if kind is str:
+                self.has_paths |= is_path(value)
+                self.has_secrets |= is_secret("", value)
             return value
         if depth > _BUDGET.depth:
             raise UnstorableError("is nested too deeply, or contains itself")
@@ -131,6 +133,8 @@ class Storable:
 
     def _dict(self, value: dict[Any, Any], depth: int) -> Any:
         pairs = zip(self._all(value, depth), self._all(value.values(), depth), strict=True)
+        if str in map(type, value.values()):
+            self.has_secrets |= any(is_secret(key, one) for key, one in value.items())
         if not isinstance(value, defaultdict):
             return type(value)(dict(pairs))
         if has_built_in_factory(value):

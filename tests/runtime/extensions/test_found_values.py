@@ -159,6 +159,7 @@ GIVEN_UP = {
     "is too large": "seen += [torch.ones(9000)] * (step == 6)",
     "has too many items": "seen += [[]] * 30_000 * (step == 6)",
     "holds a RootLogger": "seen += [logging.root] * (step == 6)",
+    "may hold a secret": "seen += [{'api_key': 'abc'}] * (step == 6)",
     "holds paths": "seen += [RUN_DIR + '/6.pt'] * (step == 6)",
 }
 

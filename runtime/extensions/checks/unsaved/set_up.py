@@ -18,6 +18,7 @@ from ftrain.runtime.extensions.checks.unsaved.reach import VALUES_MAX
 from ftrain.runtime.extensions.checks.unsaved.values import (
     is_driver,
     labelled_objects,
+    loader_of,
     look_at,
     read_values,
 )
@@ -27,6 +28,7 @@ from ftrain.runtime.script.modules import is_scripts
 from ftrain.runtime.script.objects import CONTAINERS, items
 from ftrain.runtime.script.source import text_of
 from ftrain.runtime.state.data.resharding import batch_size_of
+from ftrain.runtime.state.data.wrapped import known_batches
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.user.found import Circumstances, Found, SetUp
 from ftrain.runtime.step.generation import note
@@ -50,11 +52,15 @@ class FoundValuesObserver(StepObserver):
     def ready(self) -> None:
         """A trainer's start-up hooks may read the restored values."""
         if is_driver(self._run.training.objects.get("trainer")):
-            self._restore()
+            self._end_set_up()
+            self._run.found.assign()
 
     def loop_started(self) -> None:
         """The script is where its loop begins."""
-        self._restore()
+        self._end_set_up()
+        loader = loader_of(self._run)
+        self._run.found.start_loop((batch_size_of(loader), known_batches(loader)))
+        self._run.found.assign()
 
     def before_batch(self) -> None:
         """All start-up code has run."""
@@ -66,21 +72,19 @@ class FoundValuesObserver(StepObserver):
         if not is_on(UNSAVED_VALUES):
             self._run.found.stop()
 
-    def _restore(self) -> None:
-        run = self._run
-        with torch._C.DisableTorchFunction():
-            if run not in _started:
-                _started.add(run)
-                self._start()
-        run.found.assign()
+    def _end_set_up(self) -> None:
+        if self._run not in _started:
+            _started.add(self._run)
+            with torch._C.DisableTorchFunction():
+                self._note_set_up()
 
-    def _start(self) -> None:
+    def _note_set_up(self) -> None:
         run, environment = self._run, self._generation.environment
         look = look_at(run)
         LibraryObjects(look, VALUES_MAX).add_to(look)
         share = (environment.rank, group_of(environment), environment.world_size)
         launch = launch_of(environment) if environment.config.launch.run == "continue" else ""
-        now = Circumstances((*share, batch_size_of(look.loader)), _program_digest(look), launch)
+        now = Circumstances(share, _program_digest(look), launch)
         run.found.follow(labelled_objects(run))
         run.found.start(_set_up(look, run), now)
 

@@ -136,10 +136,10 @@ def _registered(look: Look, run: RunState) -> dict[int, Owner]:
                 is_own[id(kind)] = bool(own_classes(kind))
             if is_own[id(kind)] or not number:
                 watched[id(layer)] = Owner(layer, saved=True, label=f"{name}#{number}")
-    look.saved, look.loader = _saved(run, look.layers), run.data.data
+    look.saved, look.loader = _saved(run, look.layers), loader_of(run)
     if is_driver(driver := training.objects.get("trainer")):
         assert driver is not None
-        look.has_trainer, look.loader = True, driver.position and driver.position.data
+        look.has_trainer = True
         names: list[str] = []
         for one, saves in driver.watched():
             names.append(name := class_name(type(one)))
@@ -194,6 +194,12 @@ def is_driver(value: object) -> bool:
     """Returns whether ``value`` is the object that ``ftrain.attach`` registers for a trainer."""
     kind = type(value)
     return module_of(kind).startswith("ftrain.runtime.integrations.") and defines(kind, "watched")
+
+
+def loader_of(run: RunState) -> Any:
+    """Returns the Session's data, or the trainer's; None if there is none, or none yet."""
+    driver: Any = run.training.objects.get("trainer")
+    return (driver.position and driver.position.data) if is_driver(driver) else run.data.data
 
 
 def _each(objects: Iterable[Any]) -> Iterator[Any]:
