@@ -73,7 +73,7 @@ main()
 @pytest.mark.end_to_end
 def test_a_rollback_in_place_restores_kept_and_found_variables(tmp_path):
     fault = "faults.schedule=[{kind:nan_once,at_step:8}]"
-    with launched(tmp_path, IN_PLACE, fault, checks=["exact"]) as launch:
+    with launched(tmp_path, IN_PLACE, fault, checks=["restored"]) as launch:
         assert launch.wait() == 0
         assert "Rolled back in place" in launch.shown
         assert launch.shown.count("which steps change: _calls\n") == 1  # no name excuses a tensor
