@@ -13,6 +13,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 import ftrain
 from ftrain.checkpoint.capture.finite import FiniteCheck
 from ftrain.checkpoint.tensors import Changes
+from ftrain.comms.protocol.messages import Skip
 from ftrain.runtime import session as session_module
 from ftrain.runtime.state import training_state
 from ftrain.runtime.step.restore import restorer
@@ -303,3 +304,14 @@ def test_what_fsdp2_has_not_reduced_yet(tmp_path, size, ranks, dtype):
         patch.setattr(restorer, "may_regroup", lambda *_: False)  # no generators were saved
         found = on_ranks(ranks, loading)[0]
     torch.testing.assert_close(found, expected, **({"rtol": 0, "atol": 0} if ranks == 2 else {}))
+
+
+def test_a_skipped_step_leaves_them_as_they_are(size):
+    plain, job = Job(), Job()
+    for step in (0, 2, 3):
+        every_fourth(plain, step)
+    with job.session(4) as session:
+        session._lifecycle.skips.begin([Skip(1, 1, runs_body=True)], 0, 1)
+        for step, _ in session.steps():
+            every_fourth(job, step)
+    assert job.equals(plain)
