@@ -19,6 +19,7 @@ The state as a whole:
 Its parts:
 
 - ``models/``: parameters, buffers, and what DDP and ``torch.compile`` keep.
+- ``gradients/``: the gradients that an optimizer has yet to use.
 - ``optimizers/``: optimizer state and loss scales.
 - ``schedules/``: hyperparameters and learning-rate schedules.
 - ``data/``: the data position.

@@ -35,6 +35,8 @@ from ftrain.checkpoint.tensors import Changes, StateTensor, storages_of, weakene
 from ftrain.comms.errors import RestoreLimitError, SessionError, StateError
 from ftrain.runtime.base.notices import show_once
 from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.state.gradients.pending import STATE_KEY as GRADIENTS
+from ftrain.runtime.state.gradients.pending import PendingGradients
 from ftrain.runtime.state.loading.owner import Owner
 from ftrain.runtime.state.loading.source import RestoreSource
 from ftrain.runtime.state.models.description import describe
@@ -51,8 +53,6 @@ from ftrain.runtime.state.models.nested import (
 from ftrain.runtime.state.models.places import Places
 from ftrain.runtime.state.models.trainable import Trainable
 from ftrain.runtime.state.optimizers.fused_adam import is_fused_adam, scaled_sharding
-from ftrain.runtime.state.optimizers.gradients import STATE_KEY as GRADIENTS
-from ftrain.runtime.state.optimizers.gradients import PendingGradients
 from ftrain.runtime.state.optimizers.optimizer_state import is_zero, kept_by, moments_ahead
 from ftrain.runtime.state.optimizers.overrides import (
     inner_optimizers,

@@ -16,7 +16,7 @@ from ftrain.checkpoint.device import in_cuda_graph
 from ftrain.runtime.base.patching.catalog import SESSION
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.state.data.skips import Skips
-from ftrain.runtime.state.optimizers.gradients import PendingGradients
+from ftrain.runtime.state.gradients.pending import PendingGradients
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.step.budget.bookkeeping import BookkeepingTimer
 from ftrain.runtime.step.loop_settings import LoopSettings

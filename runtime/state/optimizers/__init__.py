@@ -1,8 +1,6 @@
 """The state of optimizers and loss scalers.
 
 - ``optimizer_state.py``: what an optimizer keeps per parameter, and what its first step will add.
-- ``gradients.py``: the gradients that an optimizer has yet to use at a step boundary.
-- ``unreduced.py``: those of them that FSDP2 keeps while gradient sync is off.
 - ``replication.py``: decides which optimizer state is equal on all replicas, and is stored once.
 - ``overrides.py``: optimizers and modules that override ``state_dict`` or ``load_state_dict``.
 - ``fused_adam.py``: the state of Transformer Engine's optimizer.

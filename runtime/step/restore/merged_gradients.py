@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from ftrain.checkpoint.formats.codec import decode_tree
-from ftrain.runtime.state.optimizers.gradients import KINDS, STATE_KEY
+from ftrain.runtime.state.gradients.pending import KINDS, STATE_KEY
 from ftrain.runtime.state.tensors.sharding import is_dtensor
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.restore.other_layout import OtherLayout

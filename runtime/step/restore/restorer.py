@@ -19,13 +19,13 @@ from ftrain.checkpoint.formats.codec import decode_tree
 from ftrain.checkpoint.tensors import StateTensor
 from ftrain.comms.errors import CorruptionError, RestoreError, RestoreLimitError, StateError
 from ftrain.runtime.state.data.resize import RESIZE, Resize, may_be_split
+from ftrain.runtime.state.gradients.pending import KINDS
+from ftrain.runtime.state.gradients.pending import STATE_KEY as GRADIENTS
 from ftrain.runtime.state.imported import IMPORTED, take_model
 from ftrain.runtime.state.loading.barrier import Point
 from ftrain.runtime.state.loading.owner import NOT_ADMITTED
 from ftrain.runtime.state.loading.source import RestoreSource
 from ftrain.runtime.state.models.modules import current_name
-from ftrain.runtime.state.optimizers.gradients import KINDS
-from ftrain.runtime.state.optimizers.gradients import STATE_KEY as GRADIENTS
 from ftrain.runtime.state.optimizers.replication import require_same_state
 from ftrain.runtime.state.repartition.stages import owners_of
 from ftrain.runtime.state.seeding.regrouping import (

@@ -24,8 +24,8 @@ from ftrain.comms.errors import FtrainError, SkipError
 from ftrain.runtime.base.patching.catalog import SESSION
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.script.put_back import remember
+from ftrain.runtime.state.gradients.pending import STATE_KEY as GRADIENTS
 from ftrain.runtime.state.models.nested import references_in
-from ftrain.runtime.state.optimizers.gradients import STATE_KEY as GRADIENTS
 from ftrain.runtime.state.run_state import RunState
 from ftrain.runtime.state.tensors.tensor_parts import parts_of
 from ftrain.runtime.state.tensors.write_guard import WriteGuard

@@ -14,7 +14,7 @@ from ftrain.comms.errors import NumericsError
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.phases import Phase
 from ftrain.runtime.state.data.opening import open_data
-from ftrain.runtime.state.optimizers.gradients import PendingGradients
+from ftrain.runtime.state.gradients.pending import PendingGradients
 from ftrain.runtime.state.run_state import Boundary, RunState
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend

@@ -21,8 +21,8 @@ import torch
 
 from ftrain.checkpoint.tensors import GRADIENT_PREFIX
 from ftrain.runtime.base.notices import show_once
+from ftrain.runtime.state.gradients.unreduced import UnreducedGradients
 from ftrain.runtime.state.models.nested import Extraction, Insertion, Root
-from ftrain.runtime.state.optimizers.unreduced import UnreducedGradients
 from ftrain.runtime.state.tensors.sharding import is_dtensor
 from ftrain.runtime.state.tensors.tensor_parts import shard_of, storage_of
 
