@@ -169,12 +169,11 @@ class PendingGradients:
         waiting = self._waiting()
         if not (waiting or self.carrying):
             return {}
-        reduced = {id(one): one.grad for one in self.parameters() if _fits(one)}
+        reduced: dict[int, Any] = {id(one): one.grad for one in self.parameters() if _fits(one)}
         hidden = self._unreduced.find()
         owners = [*waiting, *self.carrying] if hidden else []
-        unreduced = {
-            id(p): hidden[id(p)] for o in owners for p in _parameters(o) if id(p) in hidden
-        }
+        owned = {id(one) for optimizer in owners for one in _parameters(optimizer)}
+        unreduced: dict[int, Any] = {key: one for key, one in hidden.items() if key in owned}
         if any(map(is_dtensor, unreduced.values())):
             show_once(f"with tensor parallelism, {_LOST}")
             unreduced = {}
