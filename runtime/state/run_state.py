@@ -300,11 +300,9 @@ class RunState:
             history.STATE_KEY: self.sizes.state(step, quick=quick),
         }
         # Most runs have few of these entries, so the empty ones are left out.
-        record = self.training.owner.state(step)
-        if record:
+        if record := self.training.owner.state(step):
             small["experiment"] = record
-        overflow_streak = self.overflows()
-        if overflow_streak:
+        if overflow_streak := self.overflows():
             small[overflows.STATE_KEY] = overflow_streak
         if self.best_step is not None:
             small[BEST_KEY] = self.best_step
@@ -315,15 +313,13 @@ class RunState:
         found = self.found.state()
         if found:
             small["found"] = found
-        shapes = SHAPES.state()
-        if shapes:
+        if shapes := SHAPES.state():
             small["compiled_shapes"] = shapes
         if self.unsaved_optimizer:
             small["unsaved_optimizer"] = self.unsaved_optimizer
         if self.left:
             small["left"] = self.left
-        long_work = self.long_work.state()
-        if long_work:
+        if long_work := self.long_work.state():
             small["long_work"] = long_work
         if self.start_code.is_watched and self.start_code.leaves_weights():
             small[START_CODE] = True
