@@ -306,13 +306,7 @@ class RunState:
             small[overflows.STATE_KEY] = overflow_streak
         if self.best_step is not None:
             small[BEST_KEY] = self.best_step
-        kept = KEPT.state()
-        if kept:
-            small["kept"] = Named(kept, "ftrain.keep()", self._check)
-            small["origin"] = KEPT.origin
-        found = self.found.state()
-        if found:
-            small["found"] = found
+        small |= self._kept_and_found()
         if shapes := SHAPES.state():
             small["compiled_shapes"] = shapes
         if self.unsaved_optimizer:
@@ -333,6 +327,15 @@ class RunState:
             self._has_large_tree = len(encoded) > _PACKED_BYTES_MAX
         self.described = tensors, encoded
         return self.described
+
+    def _kept_and_found(self) -> dict[str, Any]:
+        """Return the entries for the script's kept and found values, if it has any."""
+        entries: dict[str, Any] = {}
+        if kept := KEPT.state():
+            entries = {"kept": Named(kept, "ftrain.keep()", self._check), "origin": KEPT.origin}
+        if found := self.found.state():
+            entries["found"] = found
+        return entries
 
     def confirms(self, boundary: Boundary) -> bool:
         """Whether the tensors that ``boundary`` lists are still those of the registered objects.

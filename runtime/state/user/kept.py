@@ -159,7 +159,7 @@ class Kept:
 
     @property
     def ignored(self) -> KeysView[tuple[object, str]]:
-        """Those of :attr:`names` that are declared harmless, and so are not saved."""
+        """The names among :attr:`names` that are declared harmless, and so are not saved."""
         return self._ignored.keys()
 
     def add_attributes(
