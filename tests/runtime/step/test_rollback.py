@@ -26,12 +26,16 @@ def launched(tmp_path, monkeypatch):
         session = ftrain.Session(model=model, optimizer=optimizer, data=data, total_steps=4)
         generation = session._lifecycle.generation
         formation = SimpleNamespace(snapshots=True, launch="", draining=False, warm_up=False)
-        context = SimpleNamespace(smp_socket="there", step_holds=False, formation=formation)
+        config = generation.environment.config
+        context = SimpleNamespace(
+            smp_socket="there", step_holds=False, formation=formation, config=config
+        )
         generation.environment = SimpleNamespace(
             context=context,
             monitor=context,
-            config=generation.environment.config,
+            config=config,
             rank=0,
+            world_size=1,
             local_world_size=1,
         )
         return session, optimizer
