@@ -33,12 +33,13 @@ from ftrain.runtime.script.flow.program import (
 from ftrain.runtime.script.guesses import Rules
 from ftrain.runtime.script.syntax import chain, last_name
 
-# The graph's nodes that are not variables.  Flows end in the first three, and begin in the rest.
+# The nodes of the graph that are not variables.  Flows end in the first two, and begin in the rest.
 _EFFECT: Name = ("", "effect")
-LIBRARY_CALL: Name = ("", "call whose result is unused")
 _EFFECT_IN_LOGGER: Name = ("", "effect in a logging function")
 CLOCK: Name = ("", "clock")
 _PROCESS: Name = ("", "process")
+# This stands among the written names for a call to a library whose result is unused.
+LIBRARY_CALL: Name = ("", "library call")
 
 # These functions of torch.distributed write into their first argument.
 _COLLECTIVES = {"all_reduce", "reduce", "broadcast", "all_gather", "all_gather_object"}
@@ -123,6 +124,10 @@ class Influence:
         self._assigned: dict[Name, set[Name]] = defaultdict(set)
         self._aliases: dict[Name, set[Name]] = defaultdict(set)
 
+        # What decides whether a name is written, and what the subscripts of a container read.
+        self._conditions: dict[Name, set[Name]] = defaultdict(set)
+        self._indices: dict[Name, set[Name]] = defaultdict(set)
+
         # The classes that pass their instances on, and the functions that the program calls itself.
         self._sharing_families = {scope.family for scope in program.scopes if _passes_self(scope)}
         self.called: set[Scope] = set()
@@ -170,7 +175,7 @@ class Influence:
         for one in pending:
             new_names = self._sources.get(one, set()) - reached
             reached |= new_names
-            pending += (new for new in new_names if new[1][0] != "<" or new[1] == "<result>")
+            pending += (new for new in new_names if new[1][:1] != "<" or new[1] == "<result>")
         return reached
 
     def guarded_by(self, name: Name) -> set[Name]:
@@ -179,12 +184,15 @@ class Influence:
         After ``if shard != current: file, current = open(shard), shard``, the variable ``current``
         guards ``file``.  The result has :data:`LIBRARY_CALL` if it guards a call for its effect.
         """
-        gates, found = {name}, set[Name]()
-        while new_names := {k for k, v in self._sources.items() if v & gates} - found:
-            found |= new_names
-            gates |= {one for one in new_names if one[1] == "<runs>"}
-        found -= self._assigned.get(name, set())
+        gates, calls = {name}, {k: v for k, v in self._sources.items() if k[1] == "<runs>"}
+        while called := {one for one, control in calls.items() if control & gates} - gates:
+            gates |= called
+        found = {one for one, control in self._conditions.items() if control & gates}
         return found - {name} if name in found else set()
+
+    def is_index(self, name: Name, of: Name) -> bool:
+        """Whether an index or a key into the container ``of`` is computed from ``name``."""
+        return any(name in self.direct_sources(one) for one in self._indices.get(of, ()))
 
     # ---- Statements.  `control` has the names that decide whether they run.
 
@@ -247,11 +255,12 @@ class Influence:
 
     def _assign(self, target: ast.expr, read: set[Name], control: set[Name]) -> None:
         if isinstance(target, ast.Subscript):
-            self._write_into(target, read | control | self._reads(target.slice, control))
+            self._write_into(target, read | self._index(target, control), control)
             return
         names = self._program.names(target, self._scope)
         for name in names:
             self._flow(target, name, read | control)
+            self._conditions[name] |= control
             for source in read:
                 self._assigned[source].add(name)
         if isinstance(target, ast.Attribute) and not is_self(target.value):
@@ -260,10 +269,20 @@ class Influence:
             if not (is_known or is_created(self._program, container(target.value), self._scope)):
                 self._effect(read | control)
 
-    def _write_into(self, target: ast.AST, read: set[Name], *, is_own: bool = False) -> None:
-        changed = container(target)
+    def _index(self, node: ast.Subscript, control: set[Name]) -> set[Name]:
+        """Returns the names that the subscript reads, and notes them for its container."""
+        read = self._reads(node.slice, control)
+        for name in self._program.names(container(node), self._scope):
+            self._indices[name] |= read
+        return read
+
+    def _write_into(
+        self, target: ast.AST, read: set[Name], control: set[Name], *, is_own: bool = False
+    ) -> None:
+        changed, read = container(target), read | control
         for name in self._program.names(changed, self._scope):
             self._flow(changed, name, read)
+            self._conditions[name] |= control
         is_own = is_own or is_created(self._program, changed, self._scope)
         if not (is_own or self._judge.is_for_logs(changed)):
             self._effect(read)
@@ -303,12 +322,12 @@ class Influence:
         harmless = self._judge.is_harmless(node, self._scope)
         if mutates(name) and isinstance(node.func, ast.Attribute):
             is_method = bool(callees) and last_name(container(node.func.value)) in self._instances
-            self._write_into(node.func.value, read, is_own=harmless or is_method)
+            self._write_into(node.func.value, read, control, is_own=harmless or is_method)
         elif name in _COLLECTIVES and node.args and not harmless:
-            self._write_into(node.args[0], read)
+            self._write_into(node.args[0], read, control)
         elif not (harmless or callees or self._judge.is_logging_function(self._scope.name)):
             self._effect(read)
-            self._sources[LIBRARY_CALL] |= control
+            self._conditions[LIBRARY_CALL] |= control
 
     # ---- Expressions
 
@@ -330,6 +349,8 @@ class Influence:
             # This is a hook that records something.
             self._discarded(node.body, control)
             return set()
+        if isinstance(node, ast.Subscript):
+            return read | self._reads(node.value, control) | self._index(node, control)
         for child in ast.iter_child_nodes(node):
             read |= self._reads(child, control)
         if isinstance(node, ast.Attribute):

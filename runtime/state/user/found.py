@@ -38,7 +38,7 @@ from ftrain.runtime.state.user.storable import (
     rebuilt,
 )
 from ftrain.runtime.state.user.user_state import ValueCheck
-from ftrain.runtime.state.values.walker import Reading
+from ftrain.runtime.state.values.walker import Reading, Walker
 
 BYTES_MAX = 32 * 1024 * 1024  # of all values: the training thread may copy them in every step
 # Their state_dict() is a collective, and a boundary may be described on one rank alone.
@@ -133,7 +133,8 @@ class FoundValues:
         self._batches: dict[Address, object] = {}  # pending, and the batching that they need
         self._device = torch.device("cpu")
         self._is_training = False
-        self.restored_keys: set[Key] = set()  # those that the restored values have in a ``Look``
+        self._anew: set[Address] = set()  # saved, but on purpose not restored
+        self.restored: dict[Key, bool] = {}  # from then on, both kinds by their keys in a ``Look``
 
     @property
     def names(self) -> set[str]:
@@ -306,8 +307,9 @@ class FoundValues:
 
     def end_restore(self) -> None:
         """A batch is about to be drawn, so the values are the script's own again."""
-        self.restored_keys = {Slot(address, self._objects).key for address in self._pending}
-        self._pending, self._is_training = {}, True
+        saved = (*self._pending, *self._anew)
+        self.restored = {Slot(at, self._objects).key: at in self._pending for at in saved}
+        self._pending, self._anew, self._is_training = {}, set(), True
 
     def _take_up(self, saved: Mapping[str, Any]) -> None:
         """Go on saving the values of ``saved``, and choose those to restore."""
@@ -320,24 +322,29 @@ class FoundValues:
         self._pending = {
             address: (in_place, encode_tree(tree)) for address, (in_place, tree) in values.items()
         }
-        anew: set[Address] = set()
+        edited, of_rank = set[Address](), set[Address]()
         for one in (one for one in listed if one.address in values):
-            own = self._found[one.address]
+            own, tree = self._found[one.address], values[one.address][1]
             set_up = self._set_up.get(Slot(one.address, self._objects).key)
             # Arrays that training has put into an empty place are taken for a rank's batches.
-            is_batch = bool(set_up and set_up.is_empty) and holds_arrays(values[one.address][1])
-            is_of_rank = is_resized and (is_batch or _differ(one.set_up, own.set_up))
-            if is_of_rank or (is_edited and _differ(one.outline, own.outline)):
-                anew.add(one.address)
+            is_batch = bool(set_up and set_up.is_empty) and holds_arrays(tree)
+            is_untrained = is_atom(tree) and Walker(()).of(tree).digest == one.set_up
+            if (is_edited or is_untrained) and _differ(one.outline, own.outline):
+                edited.add(one.address)
+            elif is_resized and (is_batch or _differ(one.set_up, own.set_up)):
+                of_rank.add(one.address)
             elif is_batch and not now.batching:
                 self._batches[one.address] = then.batching
-        self._drop(anew, _PER_RANK if is_resized else "have other initial values")
+        self._drop(edited, "have other initial values")
+        self._drop(of_rank, _PER_RANK)
 
     def _drop(self, addresses: set[Address], why: str) -> None:
         """Don't restore these values, the same ones of other objects, and those that need them."""
         subjects = {self._found[address].subject for address in addresses} - {""}
         dropped = addresses | {at for at, one in self._found.items() if one.subject in subjects}
         dropped.update(one.address for one, _ in self._without_needs(dropped))
+        dropped &= self._pending.keys()
+        self._anew |= dropped
         self._pending = {at: one for at, one in self._pending.items() if at not in dropped}
         if names := ", ".join(sorted({self._found[one].subject for one in dropped} - {""})):
             self._tell_anew(f"these values {why}, and start anew: {names}")

@@ -90,7 +90,8 @@ def ignore(owner: Any, /, *attributes: str) -> None:
         ftrain.ignore(self, "is_profiling")
 
     ftrain then neither saves them nor warns of them, and the restart check does not compare them.
-    A restarted script starts them anew.  Call it as you would call :func:`keep`.
+    A restarted script starts them anew.  Call it as you would call :func:`keep`: the lambda lists
+    whole variables, and no items or attributes.
 
     Raises:
         SessionError: the arguments have neither form, or name something that does not exist.

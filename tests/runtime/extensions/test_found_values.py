@@ -5,6 +5,7 @@ Scripts run in this process.  The reference is the same script without an interr
 
 import re
 import signal
+import sys
 
 import pytest
 from test_unsaved_values import (
@@ -215,6 +216,46 @@ def test_an_edited_initial_value_holds(run):
     found, _, shown = run(HEAD + body.replace("0, 1.0", "0, 64.0"))
     assert (found["count"], found["weight"]) == (14, 2.0)
     assert "have other initial values, and start anew: weight" in shown
+    assert "NOT EXACT" not in shown
+
+
+def test_a_value_that_training_has_not_changed_yet_follows_its_configuration(run, monkeypatch):
+    source = HEAD + loop(
+        "phase = PHASE", "scale = 1 / phase", "if step % 99 == 98:\n    phase += 1"
+    )
+    monkeypatch.setattr("builtins.PHASE", 1, raising=False)
+    assert saved_unasked(run(source, steps=9)[0]) == {"phase"}
+    monkeypatch.setattr("builtins.PHASE", 5)
+    assert run(source)[0]["phase"] == 5
+
+
+BUFFERS = {
+    "a pool": loop(
+        "size, pool = 0, []",
+        "if size < 8:\n    size = size + 1\n    pool.append(torch.ones(1500))\n"
+        "else:\n    batch = batch + pool[step % 8][0]",
+    ),
+    "a ring": loop(
+        "size, ring = 0, []",
+        "ring.append(torch.ones(1500))\nsize += 1\nlast = size - 1\nbatch = batch + ring[last][0]",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", BUFFERS)
+def test_a_buffers_size_is_not_restored_without_the_buffer(run, case, monkeypatch):
+    monkeypatch.setattr(found_module, "BYTES_MAX", 1 << 15)
+    found, names, _ = resumed(run, BUFFERS[case])
+    assert (found["size"], names) == (5, {"size", case.split()[1]})
+
+
+def test_a_module_of_the_script_may_be_imported_whole(run, tmp_path, monkeypatch):
+    (tmp_path / "own_tools.py").write_text("class Base:\n    pass\ndef half():\n    return 0.5\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, "own_tools", raising=False)
+    before = "import own_tools\nclass Tool(own_tools.Base):\n    pass\ntool, count = Tool(), 0"
+    body = loop(before, "scale = 1 / (1 + count)", "count += own_tools.half()")
+    assert saved_unasked(run(HEAD + body, steps=6)[0]) == {"count"}
 
 
 def test_a_value_that_the_script_begins_to_keep_goes_on(run):

@@ -117,7 +117,7 @@ class Suspects:
         later_launch: the user may have changed the program or its inputs.
         same_process: it has rolled back in place.
         resized: the number of ranks has changed, and with it what the set-up gives each rank.
-        found: the values that ftrain has saved unasked, and restored whole.
+        found: the values that ftrain has saved unasked, each with whether it was restored.
     """
 
     def __init__(
@@ -129,19 +129,19 @@ class Suspects:
         later_launch: bool,
         same_process: bool,
         resized: bool,
-        found: Collection[Key] = (),
+        found: Mapping[Key, bool],
     ) -> None:
         self._taken, self._stored, self._look = taken, stored, taken.look
         self._later_launch, self._same_process = later_launch or resized, same_process
         self.logged: list[str] = []  # lost values that reach only logs, once it has iterated
-        self._numbers = set(numbers)
+        self._numbers, self._found = set(numbers), found
         self._differing: list[tuple[Entry, Reading, Stored]] = []
         self._digests = set(map(short_digest, taken.readings))
         for entry, now in zip(taken.entries, taken.readings, strict=True):
             then = stored.get(label_digest(entry.label))
             if entry.role is Role.STATE:
                 self._numbers.add((_last_name(entry), short_digest(now)))
-            unread = now.holds & (_PARTLY_READ | Holds.ITERATORS) and entry.key not in found
+            unread = now.holds & (_PARTLY_READ | Holds.ITERATORS) and not found.get(entry.key)
             if then is not None and (then.digest != short_digest(now) or unread):
                 self._differing.append((entry, now, then))
         roles = (
@@ -166,6 +166,9 @@ class Suspects:
                 yield Suspect(self._note(Severity.UNKNOWN, self._finding(key)))
         for entry, now, then in (*self._differing, *self._missing_attributes()):
             if (suspect := self._judge(entry, now, then)) is None:
+                continue
+            if self._found.get(self._look.own_key(entry.key)) is False:  # as was announced
+                yield Suspect(Note(Severity.CHANGED, suspect.note.subject))
                 continue
             if self._is_declared_harmless(entry.key) and not now.holds & Holds.ARRAYS:
                 suspect = replace(

@@ -174,7 +174,7 @@ class ResumeObserver(StepObserver):
             later_launch=later,
             same_process=same_process,
             resized=resized,
-            found=run.found.restored_keys,
+            found=run.found.restored,
         )
         # Any value may follow the ranks.  The experiment's comparison names those that don't.
         self._suspects += (s for s in found if not resized or s.note.severity != Severity.CHANGED)

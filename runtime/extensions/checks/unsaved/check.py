@@ -164,7 +164,8 @@ class UnsavedObserver(StepObserver):
     ) -> list[Remedy]:
         """Have snapshots hold what they can from now on, and return the remedies for the rest."""
         found, objects = self._run.found, labelled_objects(self._run)
-        saving, first, last = Saving(script, samples, objects), samples[0], samples[-1]
+        saving = Saving(script, samples, objects, [finding for finding, _ in findings])
+        first, last = samples[0], samples[-1]
         replaced = {key for key, one in last.identities.items() if first.identities.get(key) != one}
         known, unsaved, changed = found.subjects, [], []
         found.follow(objects)

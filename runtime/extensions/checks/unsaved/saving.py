@@ -2,7 +2,8 @@
 
 A *guard* is a value that is assigned under a condition on itself, as ``current`` is in
 ``if shard != current: file, current = open(shard), shard``.  It may stand for work that each
-process has to do itself, so it is saved only together with what it guards.
+process has to do itself, so it is saved only together with what it guards.  Likewise, a buffer's
+size or write position is saved only together with that buffer.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from ftrain.runtime.script.flow.influence import LIBRARY_CALL
 from ftrain.runtime.script.flow.program import Name
 from ftrain.runtime.script.handles import is_queue
 from ftrain.runtime.script.look import Owner
-from ftrain.runtime.script.objects import defines
+from ftrain.runtime.script.objects import defines, is_atom
 from ftrain.runtime.state.user.addresses import Address, Step
 from ftrain.runtime.state.user.found import Found
 
@@ -29,13 +30,19 @@ class Saving:
 
     Args:
         objects: the registered objects and layers, by their labels.
+        findings: all of them.
     """
 
     def __init__(
-        self, script: ScriptAnalysis, samples: Sequence[Sample], objects: Mapping[str, Any]
+        self,
+        script: ScriptAnalysis,
+        samples: Sequence[Sample],
+        objects: Mapping[str, Any],
+        findings: Sequence[Finding],
     ) -> None:
         self._script, self._look, self._samples = script, script.look, samples
         self._objects = objects
+        self._names = {name for name in map(self._name, findings) if name is not None}
         self._labels = {id(one): label for label, one in objects.items()}
 
     def doubt(self, finding: Finding) -> str:
@@ -94,8 +101,12 @@ class Saving:
 
     def _needs(self, finding: Finding, address: Address) -> Iterator[Address]:
         script, look, name = self._script, self._look, self._name(finding)
-        guarded = script.influence.guarded_by(name) if name else set()
-        guarded &= script.influence.relevant
+        if name is None:
+            return
+        influence = script.influence
+        guarded = influence.guarded_by(name) & influence.relevant
+        if is_atom(finding.value):
+            guarded |= {one for one in self._names - {name} if influence.is_index(name, one)}
         if not guarded:
             return
         family = script.family(finding.owner) if finding.owner else ""
