@@ -52,7 +52,7 @@ class Found(msgspec.Struct, frozen=True):
 
     Args:
         subject: its name in messages, which the objects of one class share.  It is "" for a value
-            that is saved only because another one needs it.
+            that is never named: it may not change at all, or only another value needs it.
         keep: the advice for saving it with ``ftrain.keep``.
         ignore: the advice for declaring it harmless.
         set_up: the digest of its value before training; None if that is not known.

@@ -27,11 +27,13 @@ OTHERS = """_replace _fields _asdict _exit _current_frames _getframe _value2memb
     _make _init_group _inst _ns _encodings _optimizer _forward_module _original_module
     _init_weights _send_bytes _abc_ _name_ _abc_impl _reset_state _resolvers _is_hf_initialized
     _ftrain_samples _ftrain_timer _member_map_ _get_root _get_full_key _start_method
-    _fp8_metas _scales _ftrain_replaced _atomic_save _attn_implementation _py_warnings _value_"""
+    _fp8_metas _scales _ftrain_replaced _atomic_save _attn_implementation _py_warnings _value_
+    _asyncio _io"""
 OPTIONAL = (
     *("_load_from_bytes", "_typed_storage"),  # only for a warning about FP8 state
     "_optimizer_",  # begins the names of state_dict hooks, which may be absent
     "_legacy_save",  # only to repeat a save that finds the disk full
+    "_fsdp_param_groups",  # older versions have one group for a module
     "_opt_called",  # only left out of a comparison
     "_timeout",  # of a backend's options; without it, a decision waits as long as by default
     "_dump_nccl_trace_json",  # without it, ProcessGroupNCCL's collectives are all recorded

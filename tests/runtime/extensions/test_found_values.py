@@ -229,6 +229,18 @@ def test_a_value_that_training_has_not_changed_yet_follows_its_configuration(run
     assert run(source)[0]["phase"] == 5
 
 
+def test_small_values_that_first_change_after_the_first_updates_are_saved_too(run):
+    before = "done, best, every = torch.zeros(2), math.inf, 8"
+    end = (
+        "done = done + 1 if step > 6 else done\n"
+        "if every > 0 and step % every == 7 and loss < best:\n    best = loss.item()"
+    )
+    body = loop(before, "scale = 1 / (1 + done.sum() + min(best, 9))", end)
+    found, _, shown = resumed(run, body)
+    assert is_exact(run, body, found)
+    assert "warning" not in shown
+
+
 BUFFERS = {
     "a pool": loop(
         "size, pool = 0, []",

@@ -153,22 +153,28 @@ class UnsavedObserver(StepObserver):
             reset_names = sorted(written.difference(one.subject for one in remedies))
             _add(self._run.reset_names, reset_names)
             self._pass_on(_RESET_FOLDER, reset_names)
-        unsaved = self._save(list(zip(findings, remedies, strict=True)), script, samples)
+        named = {one.key for one in findings} | self._late
+        dormant = [f for f in Findings(script, samples, reset, dormant=True) if f.key not in named]
+        saving = Saving(script, samples, labelled_objects(self._run), [*findings, *dormant])
+        unsaved = self._save(list(zip(findings, remedies, strict=True)), dormant, saving, samples)
         names = sorted({one.subject for one in unsaved})
         _add(self._run.unsaved_names, names)
         if self._is_first(names) and unsaved and not group_of(self._environment):
             note(warning(unsaved, self._environment.config.recovery))
 
     def _save(
-        self, findings: list[tuple[Finding, Remedy]], script: ScriptAnalysis, samples: list[Sample]
+        self,
+        findings: list[tuple[Finding, Remedy]],
+        dormant: list[Finding],
+        saving: Saving,
+        samples: list[Sample],
     ) -> list[Remedy]:
         """Have snapshots hold what they can from now on, and return the remedies for the rest."""
-        found, objects = self._run.found, labelled_objects(self._run)
-        saving = Saving(script, samples, objects, [finding for finding, _ in findings])
+        found = self._run.found
         first, last = samples[0], samples[-1]
         replaced = {key for key, one in last.identities.items() if first.identities.get(key) != one}
         known, unsaved, changed = found.subjects, [], []
-        found.follow(objects)
+        found.follow(saving.objects)
         for finding, remedy in findings:
             if finding.key in self._late and not finding.counts_loop:
                 unsaved.append(Remedy(remedy.subject, other=_AFTER_END_STEP))
@@ -181,6 +187,7 @@ class UnsavedObserver(StepObserver):
                 changed += [remedy.subject] * differs(finding.key, first, last)
             else:
                 unsaved.append(remedy)
+        found.add((one for finding in dormant for one in saving.dormant_values(finding)), replaced)
         found.state()  # it tells now of a value that can't be stored
         self._pass_on(_FOUND_FOLDER, found.subjects)
         if found.subjects != known:  # the next periodic snapshot may be minutes away

@@ -5,6 +5,9 @@ training.  A change is seen in the first steps, or is one that the code makes ev
 
 A value is *reset* if steps write to its tensors, and leave them as they were before the first step.
 A restarted process has that value too, so such writes are no change.
+
+A value is *dormant* if the code may change it, but the first steps have shown no such change, as
+with an episode's end.  A small one is saved too, but never named, because it may stay as it is.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from ftrain.runtime.script.flow.program import Name
 from ftrain.runtime.script.handles import is_handle, is_queue
 from ftrain.runtime.script.look import HeldObject, Key, Owner, is_plain, own_classes
 from ftrain.runtime.script.modules import is_scripts
-from ftrain.runtime.script.objects import class_members, classes, defines, module_of
+from ftrain.runtime.script.objects import class_members, classes, defines, is_atom, module_of
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import Change, Holds, Reading
 
@@ -72,11 +75,18 @@ class Findings:
     """The unsaved values.  ``samples`` start before the first step, and ``script`` follows them.
 
     The values in ``reset`` are named only if the code also changes them every so often.
+    With ``dormant``, the dormant values are included.
     """
 
     def __init__(
-        self, script: ScriptAnalysis, samples: Sequence[Sample], reset: Container[Key] = ()
+        self,
+        script: ScriptAnalysis,
+        samples: Sequence[Sample],
+        reset: Container[Key] = (),
+        *,
+        dormant: bool = False,
     ) -> None:
+        self._with_dormant = dormant
         self._script, self._look, self._samples = script, script.look, samples
         self._reset = reset
         self._kept = KEPT.in_parts()
@@ -132,7 +142,20 @@ class Findings:
             seen = not number and any(changes[1:]) and key not in self._reset
             if seen or (name in level.periodic and (any(changes) or own_code) and _is_data(value)):
                 return True
+            # An option may have turned a write off, and only a number is cheap to save in vain.
+            writes = level.touched if is_atom(value) else level.written
+            if self._with_dormant and name in writes and self._is_dormant(key, changes):
+                return type(value) is not bool and _is_data(value)  # a flag may mean a stop
         return False
+
+    def _is_dormant(self, key: Key, changes: list[bool]) -> bool:
+        first, last = (self._samples[at].summaries.get(key) for at in (0, -1))
+        if first is None or last is None or last.left_out:
+            return False
+        is_small = not last.holds & (Holds.SAMPLED | Holds.UNREAD)
+        # What else only the first step changes may be a process's own set-up.
+        is_filled_once = bool(first.holds & Holds.ARRAYS) and not any(changes[1:])
+        return is_small and (not any(changes) or is_filled_once or key in self._reset)
 
     def _changes(self, key: Key) -> list[bool]:
         return [

@@ -41,7 +41,7 @@ class Saving:
         findings: Sequence[Finding],
     ) -> None:
         self._script, self._look, self._samples = script, script.look, samples
-        self._objects = objects
+        self.objects = objects
         self._names = {name for name in map(self._name, findings) if name is not None}
         self._labels = {id(one): label for label, one in objects.items()}
 
@@ -73,6 +73,15 @@ class Saving:
             found += map(Found, needs)
         return found
 
+    def dormant_values(self, finding: Finding) -> list[Found]:
+        """What to save for a dormant finding, of which the user hears nothing."""
+        name = self._name(finding)
+        if name is None or self.doubt(finding):
+            return []
+        if LIBRARY_CALL in self._script.influence.guarded_by(name):
+            return []
+        return self.values(finding, Remedy(""))
+
     def _name(self, finding: Finding) -> Name | None:
         return None if finding.held or finding.counts_loop else self._script.name(finding.key)
 
@@ -96,7 +105,7 @@ class Saving:
 
     def _in_each(self, registered: object, steps: tuple[Step, ...]) -> list[Address]:
         """The look has only the first objects of a class, such as the first layers."""
-        alike = (label for label, one in self._objects.items() if type(one) is type(registered))
+        alike = (label for label, one in self.objects.items() if type(one) is type(registered))
         return [Address(label, steps) for label in alike]
 
     def _needs(self, finding: Finding, address: Address) -> Iterator[Address]:
