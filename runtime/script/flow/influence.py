@@ -43,6 +43,8 @@ LIBRARY_CALL: Name = ("", "library call")
 
 # These functions of torch.distributed write into their first argument.
 _COLLECTIVES = {"all_reduce", "reduce", "broadcast", "all_gather", "all_gather_object"}
+# Calling these ends a process, and setting these ends Lightning's or the Trainer's loop.
+_STOPPERS = {"exit", "_exit", "should_stop", "should_training_stop"}
 # These functions of Python, NumPy and torch return a new object, which no library holds.
 _CREATORS = {
     *("list", "dict", "set", "deque", "defaultdict", "OrderedDict", "Counter", "float", "int"),
@@ -127,6 +129,7 @@ class Influence:
         # What decides whether a name is written, and what the subscripts of a container read.
         self._conditions: dict[Name, set[Name]] = defaultdict(set)
         self._indices: dict[Name, set[Name]] = defaultdict(set)
+        self._stop_conditions: set[Name] = set()
 
         # The classes that pass their instances on, and the functions that the program calls itself.
         self._sharing_families = {scope.family for scope in program.scopes if _passes_self(scope)}
@@ -190,6 +193,11 @@ class Influence:
         found = {one for one, control in self._conditions.items() if control & gates}
         return found - {name} if name in found else set()
 
+    def may_stop(self, name: Name) -> bool:
+        """Whether ``name`` is a part of a condition that ends a loop or the process."""
+        conditions = (one for one in self._stop_conditions if one[1][:1] != "<")
+        return any(name in self.direct_sources(one) for one in conditions)
+
     def is_index(self, name: Name, of: Name) -> bool:
         """Whether an index or a key into the container ``of`` is computed from ``name``."""
         return any(name in self.direct_sources(one) for one in self._indices.get(of, ()))
@@ -198,6 +206,8 @@ class Influence:
 
     def _block(self, body: Iterable[ast.stmt], control: set[Name]) -> None:
         for node in body:
+            if self._is_stop(node):
+                self._stop_conditions |= control
             if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign):
                 self._assignment(node, control)
             elif isinstance(node, ast.Expr):
@@ -219,6 +229,11 @@ class Influence:
             elif not isinstance(node, ast.FunctionDef | ast.ClassDef | ast.Assert):
                 self._compound(node, control)
 
+    def _is_stop(self, node: ast.stmt) -> bool:
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+            return last_name(node.value.func) in _STOPPERS
+        return bool(self._loops) and isinstance(node, ast.Break | ast.Return | ast.Raise)
+
     def _assignment(
         self, node: ast.Assign | ast.AnnAssign | ast.AugAssign, control: set[Name]
     ) -> None:
@@ -235,6 +250,8 @@ class Influence:
         self._loops.append(runs)
         read = self._reads(node.iter if isinstance(node, ast.For) else node.test, control)
         self._sources[runs] |= read | control
+        if isinstance(node, ast.While):
+            self._stop_conditions |= read
         if isinstance(node, ast.For):
             for target, _ in paired(node.target, None):
                 self._assign(target, read, control)
@@ -257,6 +274,8 @@ class Influence:
         if isinstance(target, ast.Subscript):
             self._write_into(target, read | self._index(target, control), control)
             return
+        if last_name(target) in _STOPPERS:
+            self._stop_conditions |= read | control
         names = self._program.names(target, self._scope)
         for name in names:
             self._flow(target, name, read | control)

@@ -108,6 +108,11 @@ STOP_FLAGS = {
         "if stop:\n    break",
         "if step % 9 == 8 and (STEPS == 9 or time.monotonic() > deadline):\n    stop = True",
     ),
+    "a limit": loop(
+        "stop = False",
+        "if stop:\n    break",
+        "if step % 9 == 8 and STEPS == 9:\n    stop = True",
+    ),
     "a signal": loop(
         "import signal\nstop = False\ndef on_signal(*_):\n    global stop\n    stop = True\n"
         "signal.signal(signal.SIGWINCH, on_signal)",
@@ -126,7 +131,7 @@ def test_a_flag_that_has_stopped_one_launch_does_not_stop_the_next(run, case):
     finally:
         signal.signal(signal.SIGWINCH, handler)
     assert (found["session"].step, found["stop"], names) == (14, False, set())
-    assert "warning" not in shown
+    assert not re.search("warning|keep", shown)
 
 
 FUTURE = loop(

@@ -400,6 +400,8 @@ class Suspects:
         if severity is None:
             return None
         note = self._note(severity, finding, entry.item)
+        if _is_flag(then) and script.influence.may_stop(name):  # keeping it may stop each launch
+            note = Note(min(severity, Severity.POSSIBLE), subject)
         was_restored = (_last_name(entry), then.digest) in self._numbers
         if was_restored and finding.owner is not None and finding.owner.saved:
             note = Note(severity, subject, _CHANGED_SINCE_REMEDY)

@@ -125,7 +125,7 @@ class Findings:
             return False
         if is_handle(value):  # but what a step takes from a queue was made ahead of it
             return is_queue(value) and self._script.takes_from(name)
-        if type(value) is bool and self._script.follows_process(name):
+        if type(value) is bool and self._is_of_launch(name):
             return False
         changes = self._changes(key)
         if self._look.is_restored(value) and not is_number and not any(changes):
@@ -147,6 +147,10 @@ class Findings:
             if self._with_dormant and name in writes and self._is_dormant(key, changes):
                 return type(value) is not bool and _is_data(value)  # a flag may mean a stop
         return False
+
+    def _is_of_launch(self, flag: Name) -> bool:
+        """Whether restoring the flag could stop the next launch."""
+        return self._script.follows_process(flag) or self._influence.may_stop(flag)
 
     def _is_dormant(self, key: Key, changes: list[bool]) -> bool:
         first, last = (self._samples[at].summaries.get(key) for at in (0, -1))
