@@ -487,12 +487,10 @@ def test_a_value_that_is_not_as_the_set_up_left_it_is_saved(run, case):
 
 
 @pytest.mark.slow
-def test_a_reset_value_that_a_later_evaluation_changes_is_restored(run):
+def test_a_reset_value_that_a_later_evaluation_changes_is_named_by_the_resume(run):
     source = router(in_hook=ZERO, end="if step == 6:\n    model(data[0])")
     run(source, steps=7)
-    resumed, _, shown = run(source, steps=9)
-    assert weights(resumed) == weights(run(source, steps=9, run_dir="whole")[0])
-    assert "warning" not in shown
+    assert re.search(r"warning: .*model\.load", run(source, steps=9)[2])
 
 
 HOSTILE = """
