@@ -328,8 +328,7 @@ class FoundValues:
             set_up = self._set_up.get(Slot(one.address, self._objects).key)
             # Arrays that training has put into an empty place are taken for a rank's batches.
             is_batch = bool(set_up and set_up.is_empty) and holds_arrays(tree)
-            is_untrained = is_atom(tree) and Walker(()).of(tree).digest == one.set_up
-            if (is_edited or is_untrained) and _differ(one.outline, own.outline):
+            if _differ(one.outline, own.outline) and (is_edited or _is_untrained(one, tree)):
                 edited.add(one.address)
             elif is_resized and (is_batch or _differ(one.set_up, own.set_up)):
                 of_rank.add(one.address)
@@ -386,6 +385,11 @@ def _state_of(value: Any, *, in_place: bool) -> Any:
     if not in_place or is_loader(type(value)) or isinstance(value, torch.optim.Optimizer):
         raise UnstorableError(f"holds a {type(value).__name__}")
     return {_STATE: value.state_dict()}
+
+
+def _is_untrained(one: Found, tree: Any) -> bool:
+    """Whether the saved value is still the one of its set-up, as that of a setting is."""
+    return Walker(()).of(tree).digest == one.set_up
 
 
 def _differ(then: int | None, now: int | None) -> bool:

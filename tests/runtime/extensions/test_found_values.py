@@ -225,13 +225,13 @@ def test_an_edited_initial_value_holds(run):
 
 
 def test_a_value_that_training_has_not_changed_yet_follows_its_configuration(run, monkeypatch):
-    source = HEAD + loop(
-        "phase = PHASE", "scale = 1 / phase", "if step % 99 == 98:\n    phase += 1"
-    )
+    end = "if step % 99 == 98:\n    phase += 1\n    mix.append(1)"
+    source = HEAD + loop("phase, mix = PHASE, [PHASE]", "scale = mix[0] / phase", end)
     monkeypatch.setattr("builtins.PHASE", 1, raising=False)
-    assert saved_unasked(run(source, steps=9)[0]) == {"phase"}
+    assert saved_unasked(run(source, steps=9)[0]) == {"phase", "mix"}
     monkeypatch.setattr("builtins.PHASE", 5)
-    assert run(source)[0]["phase"] == 5
+    found = run(source)[0]
+    assert (found["phase"], found["mix"]) == (5, [5])
 
 
 def test_small_values_that_first_change_after_the_first_updates_are_saved_too(run):
