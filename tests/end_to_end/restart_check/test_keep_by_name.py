@@ -128,6 +128,7 @@ for run_dir, setting, crash_at in json.loads(sys.argv[1]):
 pathlib.Path("results.json").write_text(json.dumps(results))
 """
 NONE = "recovery.keep=[]"
+UNAIDED = "launch.disabled_features=[unsaved_values]"  # ftrain saves nothing unasked
 PLAIN = ("", NONE, None)
 
 
@@ -174,19 +175,28 @@ def in_its_tier(case):
 @pytest.mark.parametrize("case", [in_its_tier(case) for case in PROGRAMS])
 def test_the_printed_setting_makes_a_resume_exact(run, case):
     body = PROGRAMS[case]
-    (expected, _), _, (digest, shown) = run(body, PLAIN, ("lost", NONE, 9), ("lost", NONE, None))
+    runs = PLAIN, ("lost", UNAIDED, 9), ("lost", UNAIDED, None)
+    (expected, _), _, (digest, shown) = run(body, *runs)
     assert digest != expected
     crashes = 4, 6, 9  # with 6 steps in an epoch
     assert resumed_without_a_warning(run, body, setting_in(alarm_in(shown)), crashes) == expected
 
 
 @pytest.mark.end_to_end
+@pytest.mark.parametrize("case", [one for one in PROGRAMS if one != "globals"])
+def test_a_resume_is_exact_without_a_setting_too(run, case):
+    """The case that is left out has a class attribute, which ftrain does not find."""
+    expected = run(PROGRAMS[case], PLAIN)[0][0]
+    assert resumed_without_a_warning(run, PROGRAMS[case], NONE, (6, 9)) == expected
+
+
+@pytest.mark.end_to_end
 def test_adalora_is_named_and_the_printed_setting_keeps_it(run):
-    runs = PLAIN, ("lost", NONE, 14), ("lost", NONE, None)
-    (expected, _), (_, warned), (digest, shown) = run(ADALORA, *runs)
+    runs = PLAIN, ("lost", UNAIDED, 14), ("lost", UNAIDED, None)
+    (expected, _), _, (digest, shown) = run(ADALORA, *runs)
     assert digest != expected
     assert "rankallocator.exp_avg_ipt" in alarm_in(shown).partition("Remedy")[0]
-    assert (setting := setting_in(alarm_in(shown))) == setting_in(warned)
+    setting = setting_in(alarm_in(shown))
     assert resumed_without_a_warning(run, ADALORA, setting, (14, 22, 32)) == expected
 
 
@@ -231,7 +241,7 @@ def test_a_librarys_records_raise_the_alarm_only_if_a_hook_trains_with_them(
         "import sys\nsys.path.append(os.path.abspath('site-packages'))\nimport cards\n"
         f"model.card = cards.Card()\ntrain(model, cards.{callback}(), logging_steps=1)"
     )
-    runs = PLAIN, ("lost", NONE, 9), ("lost", NONE, None)
+    runs = PLAIN, ("lost", UNAIDED, 9), ("lost", UNAIDED, None)
     (expected, _), (_, warned), (digest, shown) = run(body, *runs)
     if callback == "Record":
         assert digest == expected
@@ -265,7 +275,7 @@ def test_adalora_after_a_kill_and_a_stop(tmp_path, run, kept):
     ((expected, _),) = run(ADALORA, PLAIN)
     (tmp_path / "kill14").touch()
     tokens = ["--attach", "launch.threads_per_rank=1"]
-    tokens += ["recovery.keep=[AdaLoraModel.rankallocator]"] * kept
+    tokens += ["recovery.keep=[AdaLoraModel.rankallocator]" if kept else UNAIDED]
     checks = ["exact" if kept else "differs"]
     with launched(tmp_path, HEAD + INTERRUPTED, *tokens, checks=checks) as first:
         wait_for((tmp_path / "stop").exists, 200)

@@ -15,10 +15,11 @@ from ftrain.recovery.protocol.divergence import TraceRecord
 
 
 def test_verify_notices_a_program_that_resumes_from_an_earlier_runs_output():
-    def launch(number):
+    def launch(number, **_):
         return [TraceRecord(step, 0, 0, True, 0, 0, ()) for step in range(4 * (number - 1), 9)]
 
-    result = _compare(SimpleNamespace(launch=launch))
+    runs = SimpleNamespace(launch=launch, began_ns=lambda _: 0, output_read=lambda _: "")
+    result = _compare(runs)
     assert result.verdict == "inconclusive"
     assert "resumes by itself from its output directory" in result.remedy
 
