@@ -21,9 +21,9 @@ from ftrain.runtime.script.walk import Walk
 _BUDGET = Budget(depth=8, width=1024)
 
 
-def origin_of(run_dir: str | os.PathLike[str], arguments: Iterable[str]) -> list[int]:
+def origin_of(run_dir: str | os.PathLike[str], arguments: Iterable[object]) -> list[int]:
     """The digests of the run directory, and then of each argument as a path."""
-    return [_digest(run_dir), *(_digest(one.rpartition("=")[2]) for one in arguments)]
+    return [_digest(run_dir), *(_digest(str(one).rpartition("=")[2]) for one in arguments)]
 
 
 def foreign_keys(values: Mapping[str, Any], then: Sequence[int], now: Sequence[int]) -> list[str]:
