@@ -1,6 +1,7 @@
 """A job whose loss scaler skips every update is reported, and can go back."""
 
 import pytest
+from launch_checks import ANY_CHECKS
 from launching import launched
 from webhook import receiving
 
@@ -34,9 +35,9 @@ print("updates:", int(optimizer.state[model.module.bias]["step"]))
 """
 
 
-def running(folder, *tokens, awaited=None):
+def running(folder, *tokens, awaited=None, **expected):
     source = SCRIPT.replace("AWAITED", repr(awaited or {}))
-    return launched(folder, source, "--nproc-per-node=2", *tokens)
+    return launched(folder, source, "--nproc-per-node=2", *tokens, **expected)
 
 
 def steps_in(folder):
@@ -49,11 +50,15 @@ def test_a_collapse_is_reported_and_both_stores_keep_a_checkpoint_despite_a_kill
     awaited = {step: f"remote/*/{step}.json" for step in range(10, 80, 10)}
     with (
         receiving() as hook,
-        running(tmp_path, *options, f"notify.url={hook.url}", awaited=awaited) as launch,
+        running(
+            tmp_path, *options, f"notify.url={hook.url}", awaited=awaited, checks=ANY_CHECKS
+        ) as launch,
     ):
         assert launch.wait(300) == 1
         assert hook.wait_for("learning_stopped")["data"] == {"step": 25}
         assert "nothing was learned since step 25" in hook.wait_for("failed")["text"]
+    # A sample says nothing of a skipped update, so it is compared only if it has got a snapshot.
+    assert launch.events("incident")[0]["check"] in ("exact", "restored")
     text = "learning has stopped at step 25: 36 of the 36 updates since were skipped"
     assert launch.shown.count(text) == len(launch.events("incident")) == 1
     assert steps_in(launch.run_dir / "checkpoints") == steps_in(tmp_path / "remote") == [20, 70, 80]
