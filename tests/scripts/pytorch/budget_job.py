@@ -41,10 +41,12 @@ def disturbed():
     generation = len(list(Path().glob("killed-*")))
     session = ftrain.Session(model=model, optimizer=optimizer, total_steps=10**6)
     page, _intervals, pause_s = session._lifecycle.generation.page, [1], 0.0
+    first = session.step  # its parity may be complete before the first step of a restart
     for step, _ in session.steps():
         if page[Word.SNAPSHOT_EVERY] not in (0, _intervals[-1]):
             _intervals.append(page[Word.SNAPSHOT_EVERY])
-        changed = len(_intervals) > (2 if generation == 0 else 1) and page[Word.PARITY_STEP] > 1
+        is_protected = page[Word.PARITY_STEP] > first + 1
+        changed = len(_intervals) > (2 if generation == 0 else 1) and is_protected
         if changed and rank == 1 and generation < 2:
             Path(f"killed-{generation}").write_text(str(_intervals))
             os.kill(os.getppid() if generation else os.getpid(), signal.SIGKILL)

@@ -106,7 +106,10 @@ def verdicts_for(incident, formations, update_steps):
     restore = incident["restore"]
     if not (restore["checks_values"] and incident["progress_known"]):
         return {"unchecked"}
-    possible = {"restored", "unchecked", *["exact"] * (incident["steps_recomputed"] > 0)}
+    # A coordinator that starts during an incident may not count the step that the ranks repeat.
+    names_a_step = re.search(r"(after|from) step \d+", incident["check_reason"])
+    is_repeated = bool(incident["steps_recomputed"] or names_a_step)
+    possible = {"restored", "unchecked", *["exact"] * is_repeated}
     if restore["version"] and (restore["epoch"] or restore["version"]["epoch"]) not in formations:
         return {*possible, "changed"}  # of an earlier launch, maybe with other options
     interrupted = any(why in incident["check_reason"] for why in _INTERRUPTED)
