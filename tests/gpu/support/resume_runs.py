@@ -7,6 +7,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
+from launch_checks import ANY_CHECKS
 from launching import INTERVAL, SHARE_GPU, Launch, wait_for
 from locations import GPU_SCRIPTS
 
@@ -86,14 +87,16 @@ def waiting(launch, rank):
     return [int(pid) for pid in until(launch, lambda: path.exists() and path.read_text()).split()]
 
 
-def finish(launch, level, steps=SNAPSHOTS):
+def finish(launch, level, steps=SNAPSHOTS, *, may_overflow=False):
     """The launch must end well, after one restore of one of these steps from this source."""
     assert launch.wait(TIMEOUT_S) == 0
     plans = [event["formation"]["restore"] for event in launch.events("formation")]
     assert [plan["level"] for plan in plans] == ["fresh"] * (level != "durable") + [level]
     assert plans[-1]["version"]["step"] in steps
     checks = [incident["check"] for incident in launch.events("incident")]
-    assert checks == {"durable": [], "checkfree": ["unchecked"]}.get(level, ["exact"])
+    expected = {"durable": [], "checkfree": ["unchecked"]}.get(level, ["exact"])
+    # Only the first update after a snapshot is sampled, and a loss scaler may skip that one.
+    assert checks in (expected, *[["restored"]] * may_overflow)
     for complaint in ("could not reproduce", "may differ", "is not saved"):
         assert complaint not in launch.shown
 
@@ -131,13 +134,15 @@ def killed(folder, script, case, source, steps=STEPS, snapshots=SNAPSHOTS):
         return resume(folder, script, case, steps=steps)
     write_options(folder, ftrain=True, cases=[case], steps=steps, fault_at=FAULT_AT)
     layout = "--nproc-per-node=2" if source == "memory" else "--local-nodes=2"
-    with launching(folder, script, layout) as launch:
+    may_overflow = "fp16" in case
+    checks = ANY_CHECKS if may_overflow else None
+    with launching(folder, script, layout, checks=checks) as launch:
         waiting(launch, 0)
         rank, agent = waiting(launch, 1)
         if source == "parity":
             until(launch, lambda: parity_steps(launch) <= set(snapshots))
         os.kill(rank if source == "memory" else agent, signal.SIGKILL)
-        finish(launch, source, snapshots)
+        finish(launch, source, snapshots, may_overflow=may_overflow)
     return results(folder, case, 2)
 
 

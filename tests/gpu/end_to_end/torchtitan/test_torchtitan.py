@@ -171,7 +171,9 @@ def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchru
     start = own_checkpoint(tmp_path / "plain", OWN_CHECKPOINT)
     shutil.copytree(start, own_checkpoint(tmp_path, OWN_CHECKPOINT))
     with attached(tmp_path, "pipeline", 2, "snapshot.every_steps=4", kill_at(6)) as launch:
-        finish(launch, check="restored")  # no restart goes back behind that checkpoint
+        assert launch.wait(TIMEOUT_S) == 0
+        # No step is repeated if that checkpoint's snapshot was committed before the kill.
+        finish(launch, "exact" if launch.events("incident")[0]["steps_recomputed"] else "restored")
     assert saved(tmp_path, STEPS + 1) == saved(tmp_path / "plain", STEPS + 1)
     later = {one for one in metrics(printed) if step_of(one) > OWN_CHECKPOINT}
     assert metrics(rank_logs(launch)) == later
