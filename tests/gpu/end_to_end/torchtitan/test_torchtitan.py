@@ -172,7 +172,7 @@ def test_a_pipeline_starts_from_torchtitans_checkpoint_and_ends_as_under_torchru
     shutil.copytree(start, own_checkpoint(tmp_path, OWN_CHECKPOINT))
     with attached(tmp_path, "pipeline", 2, "snapshot.every_steps=4", kill_at(6)) as launch:
         assert launch.wait(TIMEOUT_S) == 0
-        # No step is repeated if that checkpoint's snapshot was committed before the kill.
+        # No step is repeated if the restart takes the snapshot of that checkpoint's step.
         finish(launch, "exact" if launch.events("incident")[0]["steps_recomputed"] else "restored")
     assert saved(tmp_path, STEPS + 1) == saved(tmp_path / "plain", STEPS + 1)
     later = {one for one in metrics(printed) if step_of(one) > OWN_CHECKPOINT}
