@@ -1,4 +1,4 @@
-"""What the check for unsaved values costs a rank: in the first steps, and in each later one.
+"""What the check for unsaved values costs a rank in the first steps.  Later steps do not call it.
 
 It runs a training script in this process, by default the LLaMA example, and adds up the CPU time
 that the training thread spends in the check.
@@ -12,27 +12,32 @@ import runpy
 import sys
 import tempfile
 import time
-import timeit
-from functools import partial
 from pathlib import Path
 from unittest import mock
 
 from common import ROOT, Record, print_table, write_results
 
 from ftrain.runtime.extensions.checks.unsaved.check import UPDATES, UnsavedObserver
+from ftrain.runtime.extensions.checks.unsaved.set_up import FoundValuesObserver
 
 LLAMA = [str(ROOT / "examples/llama/train.py"), "--steps=6", "--seq=16", "--batch-size=2"]
 
 
 def measure(command: list[str]) -> Record:
     """Run the script and its arguments, in an empty folder."""
-    step_began, spent_ms, observers = UnsavedObserver.step_began, [], []
+    step_began, spent_ms = UnsavedObserver.step_began, []
 
     def timed(observer: UnsavedObserver, now_ns: int) -> None:
         began_s = time.thread_time()
         step_began(observer, now_ns)
         spent_ms.append(1e3 * (time.thread_time() - began_s))
-        observers.append(observer)
+
+    loop_started, set_up_ms = FoundValuesObserver.loop_started, []
+
+    def timed_start(observer: FoundValuesObserver) -> None:
+        began_s = time.thread_time()
+        loop_started(observer)
+        set_up_ms.append(1e3 * (time.thread_time() - began_s))
 
     script = str(Path(command[0]).absolute())
     with (
@@ -40,16 +45,15 @@ def measure(command: list[str]) -> Record:
         contextlib.chdir(folder),
         mock.patch.object(sys, "argv", [script, *command[1:]]),
         mock.patch.object(UnsavedObserver, "step_began", timed),
+        mock.patch.object(FoundValuesObserver, "loop_started", timed_start),
     ):
         runpy.run_path(script, run_name="__main__")
     if len(spent_ms) <= UPDATES:
         raise SystemExit(f"the script has to take more than {UPDATES} steps")
-    later = timeit.Timer(partial(step_began, observers[-1], 0), timer=time.thread_time)
     return {
         "script": Path(script).name,
-        "once_ms": sum(spent_ms),
+        "once_ms": sum(set_up_ms) + sum(spent_ms),
         "longest_step_ms": max(spent_ms),
-        "later_step_ns": 1e9 * later.timeit(100_000) / 100_000,
     }
 
 
