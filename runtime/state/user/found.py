@@ -29,7 +29,7 @@ from ftrain.runtime.state.models.nested import is_plain_class
 from ftrain.runtime.state.user.addresses import UNSET, Address, Slot
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.user.kept_instances import Reference
-from ftrain.runtime.state.user.kept_objects import can_store, has_state
+from ftrain.runtime.state.user.kept_objects import STATE_FORM, can_store, has_state
 from ftrain.runtime.state.user.storable import (
     Storable,
     TooLargeError,
@@ -44,7 +44,6 @@ BYTES_MAX = 32 * 1024 * 1024  # of all values: the training thread may copy them
 # Their state_dict() is a collective, and a boundary may be described on one rank alone.
 _SHARDING = ("torch.distributed.fsdp.", "deepspeed.", "megatron.")
 _PER_RANK = "depend on the rank or its batches"
-_STATE = "state_dict()"  # the only key of a dict that stands for an object
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -184,7 +183,8 @@ class FoundValues:
             known = self._found.get(one.address)
             if known is None and slot.key not in replaced:
                 self._stays(one.address, slot.get())
-            if known is None or one.subject:
+            # It may be listed already, but only as what another value needs.
+            if known is None or one.subject or (one.needs and not known.subject):
                 digest = set_up and set_up.digest(wait=not self._is_training)
                 outline = set_up and set_up.outline
                 self._found[one.address] = replace(one, set_up=digest, outline=outline)
@@ -384,7 +384,7 @@ def _state_of(value: Any, *, in_place: bool) -> Any:
         raise UnstorableError("is sharded")
     if not in_place or is_loader(type(value)) or isinstance(value, torch.optim.Optimizer):
         raise UnstorableError(f"holds a {type(value).__name__}")
-    return {_STATE: value.state_dict()}
+    return {STATE_FORM: value.state_dict()}
 
 
 def _is_untrained(one: Found, tree: Any) -> bool:
@@ -398,9 +398,9 @@ def _differ(then: int | None, now: int | None) -> bool:
 
 def _restore(slot: Slot, tree: Any, *, in_place: bool) -> None:
     live = slot.get()
-    if type(tree) is dict and list(tree) == [_STATE]:
+    if type(tree) is dict and list(tree) == [STATE_FORM]:
         if live is not UNSET and live is not None:  # else a start-up hook creates it
-            live.load_state_dict(rebuilt(tree[_STATE]))
+            live.load_state_dict(rebuilt(tree[STATE_FORM]))
         return
     value = rebuilt(tree, live)
     if in_place and type(live) is type(value) and _is_own(type(live)):

@@ -47,6 +47,7 @@ from ftrain.runtime.state.loading.resume_notes import NOTES, Note, Severity
 from ftrain.runtime.state.random_state import generator_digest, is_generator
 from ftrain.runtime.state.user.kept_instances import Instance, Instances, Numbering, Reference
 from ftrain.runtime.state.user.kept_objects import (
+    STATE_FORM,
     can_store,
     has_state,
     is_kept_in_parts,
@@ -55,8 +56,7 @@ from ftrain.runtime.state.user.kept_objects import (
 from ftrain.runtime.state.user.origin import foreign_keys
 
 _MISSING = object()
-_STATE, _PARTS = "state_dict()", "vars()"  # the only key of a dict that stands for an object
-_HANDLE = "handle()"
+_PARTS, _HANDLE = "vars()", "handle()"  # as STATE_FORM, for other kinds of objects
 _NUMBERINGS = "#"  # the key of an entry that is no value
 _OF_OBJECT = re.compile(r"(.*)#(\d+)\.(.*)")
 
@@ -310,7 +310,7 @@ class Kept:
             if is_handle(value):
                 value = {_HANDLE: None}
             elif has_state(type(value)):
-                value = {_STATE: value.state_dict()}
+                value = {STATE_FORM: value.state_dict()}
             elif is_kept_in_parts(value):
                 parts = {path: part for path, _, _, part in kept_parts(value)}
                 value = {_PARTS: parts} if parts else value  # else the encoder says what it is
@@ -469,11 +469,11 @@ class Kept:
         live, form = _value(place), list(saved) if type(saved) is dict else []
         if form == [_HANDLE]:
             pass
-        elif form == [_STATE] and has_state(type(live)):
-            live.load_state_dict(saved[_STATE])
+        elif form == [STATE_FORM] and has_state(type(live)):
+            live.load_state_dict(saved[STATE_FORM])
         elif form == [_PARTS] and is_kept_in_parts(live):
             _set_parts(key, live, saved[_PARTS], complete=self._started)
-        elif form not in ([_STATE], [_PARTS]):
+        elif form not in ([STATE_FORM], [_PARTS]):
             if (filled := _filled(live, saved)) is not live:
                 place.set(filled)
         elif self._started:

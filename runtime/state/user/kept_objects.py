@@ -30,6 +30,7 @@ from ftrain.runtime.script.objects import (
 )
 from ftrain.runtime.script.walk import Walk, id_of_value
 
+STATE_FORM = "state_dict()"  # the only key of a dict that stands for an object with that method
 _SIMPLE = (int, float, complex, str, bytes, np.generic, np.ndarray, torch.Tensor, Enum, torch.dtype)
 _BUILT_IN = (*_SIMPLE, *CONTAINERS, type, FunctionType)
 _NOT_PLAIN = {"ftrain", "torch", "numpy", *sys.stdlib_module_names}

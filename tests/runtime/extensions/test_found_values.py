@@ -246,6 +246,11 @@ def test_small_values_that_first_change_after_the_first_updates_are_saved_too(ru
     assert "warning" not in shown
 
 
+def test_a_view_of_a_parameter_is_not_saved_a_second_time(run):
+    body = loop("view = model.layer.weight.detach()", "scale = view.norm()", "view.clamp_(-1, 1)")
+    assert "view" not in run(HEAD + body, steps=6)[0]["session"]._lifecycle.run.found.names
+
+
 BUFFERS = {
     "a pool": loop(
         "size, pool = 0, []",

@@ -29,7 +29,7 @@ from ftrain.runtime.script.flow.program import Name
 from ftrain.runtime.script.handles import is_handle, is_queue
 from ftrain.runtime.script.look import HeldObject, Key, Owner, is_plain, own_classes
 from ftrain.runtime.script.modules import is_scripts
-from ftrain.runtime.script.objects import class_members, classes, defines, is_atom, module_of
+from ftrain.runtime.script.objects import class_members, classes, defines, is_atom, items, module_of
 from ftrain.runtime.state.user.kept import KEPT
 from ftrain.runtime.state.values.walker import Change, Holds, Reading
 
@@ -156,6 +156,9 @@ class Findings:
         first, last = (self._samples[at].summaries.get(key) for at in (0, -1))
         if first is None or last is None or last.left_out:
             return False
+        value = self._look.values[key]
+        if not last.holds and (issubclass(type(value), torch.Tensor) or items(value, 0)[0]):
+            return False  # a reading leaves out what is saved already, such as a parameter's view
         is_small = not last.holds & (Holds.SAMPLED | Holds.UNREAD)
         # What else only the first step changes may be a process's own set-up.
         is_filled_once = bool(first.holds & Holds.ARRAYS) and not any(changes[1:])

@@ -8,7 +8,7 @@ size or write position is saved only together with that buffer.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -67,8 +67,9 @@ class Saving:
             return []
         keep, ignore = "; ".join(remedy_lines([remedy], ())), ignore_line([remedy])
         found: list[Found] = []
+        beside, elsewhere = self._needs(finding)
         for address in self._addresses(finding):
-            needs = tuple(dict.fromkeys(self._needs(finding, address)))
+            needs = tuple(dict.fromkeys([*map(address.beside, beside), *elsewhere]))
             found.append(Found(address, remedy.subject, keep, ignore, needs))
             found += map(Found, needs)
         return found
@@ -108,23 +109,21 @@ class Saving:
         alike = (label for label, one in self.objects.items() if type(one) is type(registered))
         return [Address(label, steps) for label in alike]
 
-    def _needs(self, finding: Finding, address: Address) -> Iterator[Address]:
+    def _needs(self, finding: Finding) -> tuple[list[str], list[Address]]:
+        """What it guards or indexes: attributes of its own object, and other values."""
         script, look, name = self._script, self._look, self._name(finding)
         if name is None:
-            return
+            return [], []
         influence = script.influence
         guarded = influence.guarded_by(name) & influence.relevant
         if is_atom(finding.value):
             guarded |= {one for one in self._names - {name} if influence.is_index(name, one)}
-        if not guarded:
-            return
         family = script.family(finding.owner) if finding.owner else ""
         own = {one for one in guarded if family and script.program.attribute(family, one[1]) == one}
-        yield from (address.beside(attribute) for _, attribute in sorted(own))
-        for key in look.values:
-            if script.name(key) not in guarded - own:
-                continue
+        others, elsewhere = guarded - own, list[Address]()
+        for key in (key for key in look.values if others and script.name(key) in others):
             if (owner := look.owners.get(key[0])) is not None:
-                yield from self._of_attribute(owner, (key[1],))
+                elsewhere += self._of_attribute(owner, (key[1],))
             elif key in self._samples[0].summaries:  # else a step sets it before it reads it
-                yield Address(key[0], (key[1],))
+                elsewhere.append(Address(key[0], (key[1],)))
+        return sorted(attribute for _, attribute in own), elsewhere
