@@ -6,6 +6,7 @@ does nothing until :mod:`ftrain.runtime.session` is loaded, by the fork server o
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import ExitStack
 
 from ftrain.comms.environment import RankContext, rank_environment, verify_plan
@@ -14,7 +15,7 @@ from ftrain.comms.files.handoff import run_handoff
 from ftrain.comms.monitoring.telemetry import TelemetryPage, Word
 from ftrain.comms.protocol.messages import FailedUpdate
 from ftrain.comms.protocol.phases import Phase
-from ftrain.runtime.base.patching.catalog import IN_PLACE, missing
+from ftrain.runtime.base.patching.catalog import FINGERPRINTS, IN_PLACE, missing
 from ftrain.runtime.base.rank_process import Launcher, is_loaded, set_launcher
 from ftrain.runtime.base.stop_signals import STOPS
 
@@ -79,6 +80,17 @@ def before_script(
             install(context, link, rerun)
         elif context.formation.regroup:
             link.restart("its version of torch is not supported")
+
+
+def watch_inputs(context: RankContext, arguments: Sequence[str]) -> None:
+    """Note what the script reads from now on, since that tells which run it continues.
+
+    The script may import ftrain only after it has read its configuration.
+    """
+    from ftrain.runtime.extensions.experiment.reads import READS
+
+    is_compared = FINGERPRINTS.key not in context.config.launch.disabled_features
+    READS.before_script(arguments, watches=is_compared and rank_environment().rank == 0)
 
 
 def save_last_step(error: SystemExit | None) -> None:

@@ -179,8 +179,7 @@ class Session:
         assign_data(position, environment, shard_data)
         run = RunState(training, position, total_steps, None, saving.data_stage, total_updates)
         run.start = start_of(start_step, start_updates, passes or 1, replicas)
-        settings = {"seed": seed, "accumulate": accumulate, "batch_policy": batch_policy}
-        self._run, training.owner = run, Experiment(run, environment, directory, call, settings)
+        self._run, training.owner = run, Experiment(run, environment, directory, call, seed)
         PROGRAM.begin(is_trainer=call is not None)
         batch = Batch.of(batch_policy, accumulate)
         self._lifecycle = StepLifecycle(environment, run, batch, replicas, scaler, installed())

@@ -116,8 +116,8 @@ from ftrain.launch.supervisor.waits import HostWaits, waiting
 from ftrain.launch.supervisor.without_attach import without_attach
 from ftrain.recovery.injection.faults import CATALOGUE, Target, check_schedule
 from ftrain.recovery.injection.injector import check_host, with_replay
-from ftrain.recovery.protocol.membership.records import EXIT_FORCED, EXIT_SAVED
-from ftrain.runtime.extensions.experiment.new_runs import stopped_by_hand
+from ftrain.recovery.protocol.membership.records import EXIT_FAILED, EXIT_FORCED, EXIT_SAVED
+from ftrain.runtime.extensions.experiment.new_runs import RunEnd, record_end
 from ftrain.runtime.script.arguments import withhold_values
 from ftrain.runtime.script.generated import command_digests
 from ftrain.snapshot.memory import in_words
@@ -126,7 +126,7 @@ _NODE_BYTES = 256 * 1024 * 1024  # agent, snapshot manager and a fork server wit
 _RANK_BYTES = 16 * 1024 * 1024  # a lower bound: a forked rank shares most of its pages
 _LOOPBACK = LaunchConfig().bind
 _HELPER_FAULTS = ("smp", "slow_snapshot_manager", "worker_server", "slow_fork_server")
-_BY_HAND_S = 5.0  # to record that the user has stopped the run
+_BY_HAND_S = 5.0  # to record that the user has stopped the run, or that it has failed
 
 
 def launch(tokens: Sequence[str]) -> int:
@@ -527,8 +527,9 @@ async def _run(
         supervisor = kind(job, path, directory, console, listener, scheduled)
         code = await supervisor.run(metrics)
     durable = job.config.checkpoint
-    if supervisor.interrupted:
-        record = partial(stopped_by_hand, Path(durable.dir), supervisor.launch, job.command.digests)
+    if supervisor.interrupted or code == EXIT_FAILED:
+        end = RunEnd.BY_HAND if supervisor.interrupted else RunEnd.FAILED
+        record = partial(record_end, Path(durable.dir), supervisor.launch, job.command.digests, end)
         with suppress(TimeoutError):  # the file system has stalled, and the user wants to leave
             await asyncio.wait_for(off_loop(record), _BY_HAND_S)
     ended = supervisor.led_last or supervisor.saw_end  # else the job goes on without this host

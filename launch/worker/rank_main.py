@@ -98,6 +98,7 @@ def run(program: Program, error_file: str) -> NoReturn:
             importlib.import_module("ftrain.launch.worker.refused_steps")  # imports torch
     entry.before_script(context, link if context and context.agent_socket else None, rerun)
     if context is not None:
+        entry.watch_inputs(context, program.argv[1:])
         program = replace(program, argv=(*program.argv, *_resume_arguments(context, link)))
     if attach and rerun is None:
         _watch_trainers(program)

@@ -24,7 +24,6 @@ Shared by the trainers:
 - ``kept_checkpoints.py``: finds the checkpoints that a restored trainer remembers.
 - ``best_checkpoint.py``: keeps the best one's step in the bucket, and has it written again.
 - ``own_loops.py``: notices a subclass that trains outside its framework's loop.
-- ``trainer_settings.py``: finds a trainer's settings, for ``runtime/extensions/experiment/``.
 - ``own_load.py``: finds out what the trainer's own load would do, which ftrain leaves out.
 - ``pauses.py``: lets a trainer that has stopped below its limit continue at the next launch.
 - ``exits.py``: recognizes a hook that ends the program with ``sys.exit(0)``.

@@ -21,6 +21,7 @@ from ftrain.runtime.base.failures import recorded
 from ftrain.runtime.base.notices import notice
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.rank_process import has_session
+from ftrain.runtime.extensions.experiment.reads import READS
 from ftrain.runtime.extensions.experiment.records import read_trainers
 from ftrain.runtime.integrations.attach import (
     all_have_trained,
@@ -70,6 +71,7 @@ def report_unprotected_steps() -> None:
     """Called inside an early optimizer step that is in no Session's loop."""
     if is_protected():
         return
+    READS.stop_watching_variables()
     if _watching:
         notice(
             "--attach has found no trainer, and the program's optimizer steps get no snapshots. It "

@@ -34,7 +34,7 @@ from ftrain.runtime.extensions.checks.unsaved.attributes import Subclass, Traine
 from ftrain.runtime.extensions.experiment.ownership import Experiment, expects_state, experiment_of
 from ftrain.runtime.extensions.experiment.place import loop_variables, output_of
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
-from ftrain.runtime.integrations import trainer_settings, trainer_work
+from ftrain.runtime.integrations import trainer_work
 from ftrain.runtime.integrations.best_checkpoint import BestStep, EndOfTraining
 from ftrain.runtime.integrations.groups import frozen_digest, group_for, require_same_layout
 from ftrain.runtime.integrations.kept_checkpoints import CheckpointFinder
@@ -198,7 +198,6 @@ class StepDriver:
     def called(self, name: str, trainer: object = None) -> None:
         """The program calls its training method or function."""
         self.call = call = TrainerCall(name, loop_variables(), output_of(trainer))
-        call.parts = trainer_settings.parts_of(trainer)
         call.packages = packages_of(type(trainer))
         call.overrides = bool(self.arguments["override_hyperparameters"])
         call.overrides |= self.environment.config.checkpoint.override_hyperparameters

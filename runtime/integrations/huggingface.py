@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 from ftrain.comms.errors import SessionError, StateError
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.experiment.program import TrainerCall
-from ftrain.runtime.integrations import next_steps, trainer_settings, trainer_work
+from ftrain.runtime.integrations import next_steps, trainer_work
 from ftrain.runtime.integrations.accelerate import open_prepared, require_supported
 from ftrain.runtime.integrations.accumulation import set_up_huggingface
 from ftrain.runtime.integrations.driver import RolledBack, StepDriver
@@ -139,7 +139,6 @@ class HuggingFaceAdapter:
         call.limit_names = ("max_steps", "num_train_epochs")
         call.seed, call.batch = str(args.seed), str(args.per_device_train_batch_size)
         call.settings = dict(vars(args))
-        trainer_settings.describe_huggingface(call, self._trainer)
         call.datasets, call.skips_checkpoint = [self._trainer.train_dataset], False
 
     def _without_checkpoint(self, train: _Call, /, *arguments: Any, **named: Any) -> Any:

@@ -23,7 +23,8 @@ from torch.utils.data import DataLoader, Dataset
 from ftrain.comms.errors import SessionError
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.experiment.changes import limit_of
-from ftrain.runtime.integrations import next_steps, trainer_settings, trainer_work
+from ftrain.runtime.extensions.experiment.place import output_of
+from ftrain.runtime.integrations import next_steps, trainer_work
 from ftrain.runtime.integrations.accumulation import set_up_lightning
 from ftrain.runtime.integrations.exits import may_exit, on_clean_exit
 from ftrain.runtime.integrations.interface import Attachment
@@ -132,7 +133,9 @@ class LightningAdapter:
         if self._driver.group is not None and ckpt_path not in ("last", "hpc"):  # these may be none
             self._driver.group.checkpoint = ckpt_path
         self._driver.call.skips_checkpoint = ckpt_path not in (None, "last", "hpc")
-        trainer_settings.describe_lightning(self._driver.call, self._trainer, model, self._package)
+        reference = weakref.ref(self._trainer)
+        # ModelCheckpoint chooses its folder during the set-up.
+        self._driver.call.folder = lambda: output_of(reference())
         # The checkpoint that the run began with may be deleted by now.
         return run(model, ckpt_path=None if self._driver.will_resume() else ckpt_path, **named)
 
@@ -195,7 +198,6 @@ class LightningAdapter:
             updates = trainer.num_training_batches / trainer.accumulate_grad_batches
             driver.call.epoch_steps = math.ceil(updates)
         driver.call.settings = dict(getattr(trainer.lightning_module, "hparams", {}))
-        driver.call.parts = trainer_settings.parts_of_lightning(trainer)
         driver.call.datasets = _training_datasets(trainer.fit_loop._data_source.instance)
         driver.open(
             self._progress,

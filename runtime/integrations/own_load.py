@@ -14,15 +14,16 @@ from typing import Any
 
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
-from ftrain.runtime.extensions.experiment.description import Description
 from ftrain.runtime.extensions.experiment.differences import (
     LOAD_FOLDER,
     LOAD_OPTION,
     START_STEP,
     START_WEIGHTS,
+    UNKNOWN,
 )
 from ftrain.runtime.extensions.experiment.program import TrainerCall
-from ftrain.runtime.extensions.experiment.records import OwnCheckpoint
+from ftrain.runtime.extensions.experiment.records import OwnCheckpoint, withheld_setting
+from ftrain.runtime.extensions.experiment.settings import text_of
 
 
 @guarded(FINGERPRINTS)
@@ -34,21 +35,18 @@ def describe(
     options: Mapping[str, Any],
     folder: str | None = None,
 ) -> None:
-    """Record what the trainer is told to load.  Its other checkpoint settings are harmless.
+    """Record what the trainer is told to load.
 
     Args:
         options: the further settings that change the load; None for those that have their default.
         folder: from which it resumes, if it does not save there.
     """
-    start = Description(call.output)
-    start.add(START_WEIGHTS, _absolute(weights))
-    start.add(START_STEP, step)
-    further = Description(shows_text=True)  # a folder inside the output folder counts too
     call.load_folder = _absolute(folder) or ""
-    further.add(LOAD_FOLDER, call.load_folder or None)
-    for name, value in options.items():
-        further.add(LOAD_OPTION + name, value)
-    call.configuration = start.texts() | further.texts()
+    values = {START_WEIGHTS: _absolute(weights), START_STEP: step}
+    values |= {LOAD_FOLDER: call.load_folder or None}
+    values |= {LOAD_OPTION + name: value for name, value in options.items()}
+    texts = {name: text_of(value) or UNKNOWN for name, value in values.items()}
+    call.configuration = {name: withheld_setting(text) for name, text in texts.items()}
 
 
 def checkpoint_at(step: int, path: Path, chosen_by: Path, *, has_tracker: bool) -> OwnCheckpoint:

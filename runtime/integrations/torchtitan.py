@@ -60,7 +60,6 @@ class TitanAdapter:
         _refuse_offloaded_moments(self._trainer.config)
         call, config = self._attachment.driver.call, self._trainer.config
         call.limit_names = ("training.steps",)
-        call.parts = {"config": config}
         if (saving := getattr(config, "checkpointer", None)) is not None:
             step = saving.load_step if saving.load_step >= 0 else None
             options = {

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from ftrain.comms.files.withheld import is_plain_value, withhold
+from ftrain.comms.files.withheld import is_plain_value, marker_of, withhold
 
 # The name in ``--name``, ``--name=value`` and Hydra's ``name=value``; it may end with a marker.
 ARGUMENT_NAME = re.compile(r"--?[A-Za-z](?:hidden:)?[\w.-]*(?==|$)|[+~]*[A-Za-z_][\w./@-]*(?==)")
@@ -78,19 +78,19 @@ class ArgumentChange:
             text = f"{after} (changed)" if before == after else f"{before} -> {after}"
         return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
-    @property
-    def setting(self) -> str:
-        """The name as a script would hold it: ``max_steps`` for ``--max-steps``."""
-        return self.name.lstrip("-+~").replace("-", "_")
 
-    @property
-    def numbers(self) -> tuple[float, float] | None:
-        """Both values, if they are numbers."""
-        try:
-            before, after = (float(one[-1].rpartition("=")[2]) for one in (self.before, self.after))
-        except IndexError, ValueError:
-            return None
-        return before, after
+def by_option(arguments: Sequence[str]) -> dict[str, list[str]]:
+    """The values of each option or ``key=``, with its name again before each repetition.
+
+    The arguments before the first option have the name "".
+    """
+    groups = _by_name(arguments, arguments)
+    return {name: values[bool(name) :] for name, (values, _) in groups.items()}
+
+
+def stored_name(option: str) -> str:
+    """An option's name for the records.  What only looks like a name may be a secret."""
+    return option if not option or _SURE_OPTION.fullmatch(option) else marker_of(option)
 
 
 def argument_changes(

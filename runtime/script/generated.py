@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import hashlib
 import re
+import socket
 import tempfile
+import time
 from collections.abc import Collection, Sequence
 
 from ftrain.comms.environment import variable
-from ftrain.runtime.script.guesses import Rules
+from ftrain.runtime.script.guesses import Rules, is_near_now
 
 MASK = "*"
+_RECENT_DAYS = range(-2, 2)  # from today, for any time zone
+_UUID_LENGTH = 32
 # An array's task index is left out on purpose: it tells experiments apart.
 _JOB_ID_VARIABLES = (
     *("SLURM_JOB_ID", "SLURM_JOBID", "SLURM_ARRAY_JOB_ID"),
@@ -33,8 +37,36 @@ def job_ids() -> tuple[str, ...]:
 
 def without_times(text: str) -> str:
     """Return ``text`` with ``*`` in place of time stamps, UUIDs and temporary folders' names."""
+    return Rules.TIME_STAMP.sub(MASK, _without_temporaries(text))
+
+
+def lasting_text(text: str) -> str:
+    """Return ``text`` without what a requeue changes: job ids, this host, credentials, the time.
+
+    Only the time of this launch is masked.  An earlier date may select data or weights.
+    """
+
+    def without_recent(found: re.Match[str]) -> str:
+        date = Rules.DATE.search(found[0])
+        digits = re.sub(r"\D", "", date[0]) if date else ""
+        is_unix_time = found[0].replace(".", "").isdigit() and not found[0].startswith("2")
+        is_old = not is_near_now(float(found[0][:10])) if is_unix_time else digits not in recent
+        is_random = not (date or is_unix_time) or len(found[0]) >= _UUID_LENGTH
+        return found[0] if is_old and not is_random else MASK
+
+    days = (time.localtime(time.time() + day * 24 * 3600) for day in _RECENT_DAYS)
+    recent = {time.strftime("%Y%m%d", one) for one in days}
+    text = Rules.TIME_STAMP.sub(without_recent, _without_temporaries(text))
+    text = Rules.SECRET_IN_ERROR.sub(MASK, text)
+    if not (host := socket.gethostname()).isalpha() or text == host:  # a word may be a setting
+        text = text.replace(host, MASK)
+    return without_job_ids(text, [one for one in job_ids() if len(one) >= Rules.JOB_ID_LENGTH_MIN])
+
+
+def _without_temporaries(text: str) -> str:
+    """Mask the names that Python's ``tempfile`` and the shell's ``mktemp`` give."""
     temporary = re.escape(tempfile.gettempdir())
-    return Rules.TIME_STAMP.sub(MASK, re.sub(rf"({temporary}/tmp)\w{{8}}\b", rf"\1{MASK}", text))
+    return re.sub(rf"({temporary}/tmp)(\w{{8}}|\.\w{{10}})\b", rf"\1{MASK}", text)
 
 
 def without_job_ids(text: str, ids: Collection[str], mask: str = MASK) -> str:

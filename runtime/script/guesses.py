@@ -19,16 +19,9 @@ from __future__ import annotations
 import re
 import sys
 import time
-from functools import lru_cache
 from pathlib import PurePath
-from typing import ClassVar
 
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
-
-# The methods of loggers, of files and of experiment trackers.
-_LEVELS = "debug|info|success|warn|warning|warning_once|info_once|error|exception|critical|log"
-_WRITES = "write|writelines|flush|close"
-_TRACKS = r"log\w*|add_\w+|set_tags?|report_\w+|track|watch|save|finish|flush|close|end_run"
 
 
 def words(name: str) -> set[str]:
@@ -52,69 +45,40 @@ class Rules:
     saved run may therefore seem to differ from an unchanged script.
     """
 
+    # ---- Which run a launch continues: inputs
+
+    # The files that count as inputs if the set-up reads them.
+    # Too wide: a log or a sample that the set-up reads makes an unchanged launch seem changed.
+    # Too narrow: a finished run's model passes for the result of an edited file.
+    # Manual: experiments.md, "Configuration files".
+    CONFIGURATION_SUFFIXES = _names(
+        """.yaml .yml .json .json5 .jsonnet .libsonnet .toml .ini .cfg .conf .gin .py .txt .jinja
+        .j2"""
+    )
+
+    # The variables that describe the job or the machine, and are no inputs.  An array's task index
+    # is not among them, because it tells experiments apart.
+    # Too wide: a finished run's model passes for the result of a new value.
+    # Too narrow: a requeued job records a change, and a launch after Ctrl-C is refused.
+    # Manual: experiments.md, "the scheduler's and the machine's variables".
+    JOB_VARIABLE = re.compile(
+        r"(?!.*(TASK_ID|ARRAY_INDEX|JOBINDEX))(SLURMD?|PBS|LSB|OMPI|PMIX?|AWS|KUBERNETES|POD|PET"
+        r"|NCCL|GLOO|CUDA|NVIDIA|ROCR|HIP|OMP|MKL|XDG|SSH|CONDA|LC|PYTEST)_\w+"
+        r"|(\w+_)?(HOST|HOSTNAME|PORT|ADDR|JOB_?ID|RESTART_COUNT)|NODE_(RANK|NAME)"
+        r"|HOME|USER|LOGNAME|PATH|PWD|SHELL|TERM|LANG|COLUMNS|TE?MP(DIR)?|PYTHONPATH|LD_LIBRARY_PATH"
+    )
+
+    # The options, variables and files that hold credentials, and are no inputs.  SECRET_NAME is
+    # wider, since hiding `eos_token` does no harm.  See is_credential().
+    # Too wide: a finished run's model passes for the result of a new value.
+    # Too narrow: a launch with a renewed token is refused.
+    # Manual: experiments.md, "named like `hf_token`".
+    CREDENTIAL = re.compile(
+        r"token|(.*[_.])?((hf|hub|auth|access|api|session|github|wandb|tracking)_token"
+        r"|(api|access|secret|private|wandb)_?key(_id)?|secrets?|passw(or)?d|credentials?)"
+    )
+
     # ---- Which run a launch continues: settings
-
-    # Settings that are left out of a run's record, by their whole name.  See is_harmless().
-    # Too wide: a finished run's model passes for the result of the new value.
-    # Too narrow: a finished run trains again, and an unfinished one is reported as changed.
-    # Manual: experiments.md, "These names are harmless too".
-    LOGGING_SETTINGS = _names(
-        """logging_strategy logging_first_step logging_nan_inf_filter log_on_each_node log_level
-        log_level_replica include_num_input_tokens_seen include_tokens_per_second disable_tqdm
-        report_to run_name project trackio_space_id trackio_bucket_id trackio_static_space_id
-        skip_memory_metrics debug log_completions log_completions_hub_repo log_multimodal
-        log_unique_prompts num_completions_to_print logger loggers enable_progress_bar
-        enable_model_summary profiler profiling detect_anomaly barebones enable_autolog_hparams
-        verbose quiet tags notes run_id exp_name experiment_name task_name job_name project_name
-        metrics plot_loss log log_dict model_card_data"""
-    )
-    EVALUATING_SETTINGS = _names(
-        """do_train do_eval do_predict do_test eval_only test_only eval_on_start
-        prediction_loss_only per_device_eval_batch_size eval_do_concat_batches
-        eval_use_gather_object eval_accumulation_steps include_for_metrics batch_eval_metrics
-        bf16_full_eval fp16_full_eval predict_with_generate generation_max_length
-        generation_num_beams generation_config num_generations_eval eval_packing eval_strategy
-        eval_delay limit_val_batches limit_test_batches limit_predict_batches val_check_interval
-        check_val_every_n_epoch num_sanity_val_steps inference_mode compute_metrics
-        preprocess_logits_for_metrics validator validation"""
-    )
-    SAVING_SETTINGS = _names(
-        """output_dir default_root_dir dump_folder overwrite_output_dir save_strategy
-        save_only_model save_on_each_node save_total_limit save_safetensors enable_jit_checkpoint
-        enable_checkpointing model_registry push_to_hub hub_private_repo hub_model_id hub_strategy
-        hub_always_push hub_revision resume resume_from resume_from_checkpoint checkpoint
-        checkpointer"""
-    )
-    PROCESS_SETTINGS = _names(
-        """device device_map use_cpu no_cuda accelerator devices num_nodes rank local_rank
-        global_rank node_rank world_size local_world_size global_world_size pid hostname ddp_timeout
-        ddp_backend pin_memory dataloader_pin_memory prefetch_factor dataloader_prefetch_factor
-        fused foreach capturable vllm_server_base_url token hub_token hf_token hf_hub_token
-        auth_token access_token api_key password max_time"""
-    )
-
-    # The usual forms of such names among a script's own settings.
-    # Too wide: a finished run's model passes for the result of the new value.
-    # Too narrow: a finished run trains again, and an unfinished one is reported as changed.
-    # Manual: experiments.md, "Give your script's own settings names of these forms".
-    HARMLESS_FORMS = re.compile(
-        r"(log|logs|logging|print|report|eval|val|valid|validation|test|save|ckpt|checkpoint|out"
-        r"|output|run|cache)_?(every\w*|interval|steps|iters|freq|frequency|dir|folder|path|file"
-        r"|batch_size|dataset|loader|dataloader)"
-        r"|(always_)?save_(checkpoints?|best|last|model)"
-        r"|(slurm|torchelastic|pbs|lsb)_\w+|job_id|restart_count"
-        r"|(use_)?(wandb|mlflow|tensorboard|swanlab|comet|neptune|clearml)(_\w+)?"
-        r"|(\w+_)?(host|port|timeout|secret|api_key|password)"
-    )
-
-    # Harmless settings that do count if the trainer stops early or keeps its best checkpoint.
-    # Too wide: such a trainer trains again after a harmless change.
-    # Too narrow: it returns the best checkpoint of the earlier evaluations.
-    # Manual: experiments.md, "When and how a trainer evaluates and saves does count".
-    SELECTING_SETTINGS = re.compile(
-        r"(eval|save)_(strategy|steps|delay)|limit_val_batches|val_check_interval"
-        r"|check_val_every_n_epoch|compute_metrics"
-    )
 
     # Attributes that say where a model is from.  Its weights are compared instead.
     # Too wide: a new value is not noticed.  Too narrow: a copy of a model counts as another one.
@@ -124,37 +88,11 @@ class Rules:
         auto_mapping model_type transformers_version peft_version"""
     )
 
-    # Float settings of a trainer that are no hyperparameters.  It is used only where a record has
-    # no full description, as for a run of an early release.
-    # Too wide: a new value is not noticed there.  Too narrow: a new interval counts as a change.
-    # Manual: experiments.md, "A run of an earlier release is compared by what that release".
-    PERIOD_SETTING = re.compile("steps|epochs|eval|delay|time|interval|every")
-
-    # The attributes that hold the settings of a library's trainer, unless its adapter names them.
-    # Too wide: another object is compared.  Too narrow: a new setting is not noticed.
-    # Manual: names.md, "Holds the settings of a library's trainer".
-    TRAINER_SETTINGS = ("args", "config", "cfg")
-
-    # Settings whose text is a path, and is compared in its absolute form.
-    # Too wide: a plain text seems to change with the working directory.
-    # Too narrow: another spelling of the same path counts as a change.
-    # Manual: names.md, "Is a path".
-    PATH_SETTING = re.compile(r"(?<![a-z])(path|dir|folder|file|root)$", re.IGNORECASE)
-    PATH_TEXT = re.compile(r"[\w./-]{1,1024}")
-
     # A seed, whose value is not compared if it comes from the clock or the job, or in a restart.
-    # Too wide: a large new number counts only as drift.
+    # Too wide: a large new number is no reason for a refusal.
     # Too narrow: a seed from the clock counts as a new setting in each launch.
     # Manual: names.md, "Is a seed".
     SEED_SETTING = re.compile("seed")
-
-    # A loop's own limit of steps or epochs.
-    # Too wide: a higher value continues a finished run, although it is another experiment.
-    # Too narrow: a higher limit starts a finished run from step 0.
-    # Manual: names.md, "Is the loop's limit".
-    LIMIT_SETTING = re.compile(
-        r"(^|\.)((max|num|n|total|train)_)*(epochs|steps|iters)$", re.IGNORECASE
-    )
 
     # Settings that may change together with the limit, and those among them that are a schedule's.
     # Too wide: a change that comes with a new limit is not reported.
@@ -169,11 +107,10 @@ class Rules:
     # Settings that may change together with the number of ranks.
     # Too wide: a change that comes with a resize is not reported.
     # Too narrow: a resized launch counts as another experiment.
-    # Manual: experiments.md, "Together with the number of ranks: batch sizes, accumulation".
+    # Manual: experiments.md, "follows the number of ranks".
     FOLLOWS_RANKS = re.compile(
-        r"batch|accumul|steps_per|warmup|sampler|scheduler|ddp|fsdp|deepspeed|parallel|strategy"
-        r"|shard|distributed|world|replicas|devices|nodes|gpus|sync|workers|average_tokens|master"
-        r"|is_main",
+        r"batch|accumul|steps_per|ddp|fsdp|deepspeed|parallel|shard|distributed|world|replica"
+        r"|devices|nodes|gpus|nproc|workers|(?<![a-z_])strategy|(?<![a-z])(tp|pp|dp|ep|cp)(?![a-z])",
         re.IGNORECASE,
     )
 
@@ -188,133 +125,12 @@ class Rules:
         r"|target_|exclude_|modules_to_save"
     )
 
-    # The scale of a script's own LoRA layer, or of Megatron-Bridge's, as "Class.attribute".
+    # The scale of a script's own LoRA layer, or of Megatron-Bridge's: its class and attribute.
     # Too wide: a launch is refused that could have continued.
     # Too narrow: saved weights continue under another scale, and the change is reported.
     # Manual: names.md, "Changes what the weights mean".
-    OWN_LORA_SCALE = re.compile(
-        r"\w*(lora\w*|(linear|dora|expert)adapter)\.(lora_)?(alpha|scale|scaling)", re.IGNORECASE
-    )
-
-    # ---- Which run a launch continues: code
-
-    # Words in the class names of callbacks that are left out of the record.
-    # Too wide: an edit of such a callback is not noticed.
-    # Too narrow: a finished trainer trains again when a logger is added.
-    # Manual: names.md, "A callback that only reports".
-    REPORTING_CALLBACKS = _names(
-        """log logger logging print printer progress summary reporter monitor profiler timer save
-        checkpoint writer"""
-    )
-
-    # Words in the names of functions whose code is left out, unless they call backward() or step()
-    # or compute the loss.  Evaluating counts if it selects the trainer's result.
-    # Too wide: an edit of such a function is not noticed.
-    # Too narrow: a finished run trains again after an edit of its evaluation.
-    # Manual: names.md, "A function that only reports".
-    REPORTING_FUNCTIONS = _names("test export plot")
-    EVALUATING_FUNCTIONS = _names("eval evaluate evaluation val validate validation metrics")
-
-    # Words in the names of methods, such as log_prob(), that count only if other code that counts
-    # calls them, or if they call backward() or step().
-    # Too wide: an edit of a method that only a library calls is not noticed.
-    # Too narrow: a finished run trains again after an edit of such a method.
-    # Manual: names.md, "A method outside training".
-    METHODS_OUTSIDE_TRAINING = _names(
-        "predict prediction generate log save load repr str init state pretrained teardown"
-    )
-
-    # Words in the name of a call that keep the statement in the code's digest, although the call
-    # stands in a logger's arguments or in a condition around logging.  Guesses.TRAINING_CALLS has
-    # other words, and the two can't be merged, because these are part of stored digests.
-    # Too wide: a finished run trains again after an edit of its logging.
-    # Too narrow: an edit of such a call is not noticed.
-    # Manual: names.md, "A call that trains".
-    CALLS_KEPT_IN_DIGEST = _names("train step backward forward fit update")
-
-    # The libraries' loggers and savers, whose calls are left out of the code's digest.  Each entry
-    # has packages, and the end of the path from there to the callee, as in
-    # ``logging.getLogger().info``.  An object's path begins with its class or one of the bases.
-    # Too wide: an edit of such a call is not noticed.
-    # Too narrow: a finished run trains again after an edit of its logging.
-    # Manual: names.md, "A known logger or saver".
-    LOGGERS_AND_SAVERS: ClassVar[dict[str, str]] = {
-        "builtins": rf"print|open\(\)\.({_WRITES})",
-        "sys": rf"(stdout|stderr)\.({_WRITES})",
-        "io|_io|gzip|codecs|tempfile": (
-            rf"(open\(\)|TextIOWrapper|Buffered\w+|\w*File\w*)\.({_WRITES})"
-        ),
-        "pathlib": rf"write_text|write_bytes|mkdir|open\(\)\.({_WRITES})",
-        "os": "makedirs|mkdir|fsync",
-        "csv|_csv": "writerow|writerows|writeheader",
-        "json|pickle|_pickle|yaml|joblib": "dump|safe_dump",
-        "pprint": "pprint|pp",
-        "warnings|_warnings": "warn",
-        "traceback": "print_exc|print_stack",
-        "logging|loguru|absl|structlog": f"{_LEVELS}|setLevel",
-        "accelerate|transformers|datasets|diffusers": rf"get_logger\(\)\.({_LEVELS})",
-        "click|typer": "echo|secho",
-        "rich": r"print|pprint|print_json|log|rule|add_row|Progress(\(\))?\.(update|advance)",
-        "tqdm": r"update|set_postfix\w*|set_description\w*|write|refresh|reset|close",
-        "matplotlib|seaborn": ".+",
-        # Before wandb.init(), its functions are placeholders.
-        "wandb": rf"{_TRACKS}|alert|define_metric|summary\.update|preinit_wrapper",
-        "mlflow|tensorboardX|swanlab|trackio|comet_ml|clearml|aim|dvclive": _TRACKS,
-        "neptune": "append|log|upload",
-        "torch": rf"save|save_state_dict|async_save|SummaryWriter(\(\))?\.({_TRACKS})",
-        "torchvision": "save_image",
-        "numpy": "save|savez|savez_compressed|savetxt",
-        "pandas": "to_csv|to_json|to_parquet",
-        "safetensors": "save_file|save_model",
-        r"\w+": "save_pretrained",
-        "accelerate": rf"print|log|save|save_state|save_model|get_tracker\(\).*\.({_TRACKS})",
-        "transformers": "log|log_metrics|save_metrics|save_model|save_state",
-        "deepspeed": "save_checkpoint|save_16bit_model",
-        "lightning|pytorch_lightning|lightning_fabric|lightning_utilities": (
-            r"print|log|log_dict|save|save_checkpoint|rank_zero_(debug|info|warn)|loggers?\b.+"
-        ),
-        "ftrain": r"Session(\(\))?\.(log|save)",
-    }
-
-    # The packages and methods that a logging function of the script may call for its own variables.
-    # Too wide: an edit of a function that does more than log is not noticed.
-    # Too narrow: a finished run trains again after an edit of its logging.
-    # Manual: names.md, "A known logger or saver".
-    PREPARING_PACKAGES = (
-        *("builtins.", "os.", "pathlib.", "time.", "datetime.", "math."),
-        *("json.", "csv.", "logging.", "matplotlib."),
-    )
-    READING_METHODS = (
-        *("state_dict", "unwrap_model", "item", "items", "tolist", "detach", "cpu", "mean"),
-        *("get", "get_last_lr", "get_rank", "join", "format"),
-    )
-
-    # Further calls that leave the training as it is, in the same form.  They are part of the code's
-    # digest, but a value that reaches only them is not compared.  One that reaches a saver is.
-    # Too wide: a new value is not noticed.  Too narrow: a finished run trains again for it.
-    # Manual: names.md, "A value that reaches only".
-    HARMLESS_CALLS: ClassVar[dict[str, str]] = {
-        "torch": (
-            "barrier|monitored_barrier|synchronize|empty_cache|reset_peak_memory_stats"
-            "|set_sync_debug_mode|SummaryWriter"
-        ),
-        "accelerate": "wait_for_everyone|gather_for_metrics|reduce|init_trackers",
-        "wandb|mlflow|tensorboardX|swanlab|trackio|tqdm|logging": ".+",
-        "lightning|pytorch_lightning|lightning_fabric": "barrier",
-        "gc": "collect",
-        "time": "sleep",
-    }
-    SAVERS = re.compile(r"(save(?!fig)\w*|(pickle|joblib|yaml)\..*dump|to_parquet)$")
-
-    # Words in the name of a call that version 0.5.0 left out of its digests.  They are used only to
-    # compare with its records, and must never change.
-    # Too wide: an edit is not noticed in a run of 0.5.0.  Too narrow: such a run seems edited.
-    # Manual: experiments.md, "A run of an earlier release is compared by what that release".
-    RELEASED_LOGGING_CALLS = _names(
-        """print pprint log logs logger logging warn warning echo write writer writerow stdout
-        stderr console report plt plot tqdm trange pbar bar progress wandb mlflow tensorboard scalar
-        json csv track tracker neptune comet swanlab save"""
-    )
+    LORA_LAYER = re.compile(r"\w*(lora\w*|(linear|dora|expert)adapter)", re.IGNORECASE)
+    LORA_SCALE = re.compile(r"(lora_)?(alpha|scale|scaling)", re.IGNORECASE)
 
     # ---- Which run a launch continues: values that differ in each launch
 
@@ -651,24 +467,11 @@ class StartGuesses:
 
 _PATH_LENGTH_MAX = 512
 _SECRET_LENGTH_MAX = 4096
-_HARMLESS_SETTINGS = (
-    Rules.LOGGING_SETTINGS
-    | Rules.EVALUATING_SETTINGS
-    | Rules.SAVING_SETTINGS
-    | Rules.PROCESS_SETTINGS
-)
 
 
-@lru_cache(4096)
-def is_harmless(name: str, *, selects: bool = False) -> bool:
-    """Whether a setting, attribute or variable of this name can't change the trained weights.
-
-    ``selects``: evaluations decide when the trainer stops, or which weights it keeps.
-    """
-    name = name.lower()
-    if selects and Rules.SELECTING_SETTINGS.fullmatch(name):
-        return False
-    return name in _HARMLESS_SETTINGS or bool(Rules.HARMLESS_FORMS.fullmatch(name))
+def is_credential(name: str) -> bool:
+    """Whether an option, a variable or a file of this name holds a credential."""
+    return bool(Rules.CREDENTIAL.fullmatch(name.lstrip("-+~").replace("-", "_").lower()))
 
 
 def is_set_up_function(name: str) -> bool:

@@ -32,7 +32,6 @@ DECIDING = (
     "runtime/extensions/fast_restart/**/*.py",
     "runtime/extensions/checks/kept_by_name.py",
     "runtime/extensions/checks/unsaved/attributes.py",
-    "runtime/integrations/trainer_settings.py",
 )
 
 
@@ -62,7 +61,7 @@ def test_the_manual_states_every_rule():
         page = " ".join((ROOT / "docs/reference" / cited[1]).read_text().split())
         assert cited[2] in page, name
         rule = getattr(guesses.Rules, name)
-        if isinstance(rule, frozenset) and not name.startswith("RELEASED_"):
+        if isinstance(rule, frozenset):
             unstated = {word for word in rule if not re.search(rf"(?<!\w){word}(?!\w)", page)}
             assert not unstated, name
 

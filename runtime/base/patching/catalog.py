@@ -537,9 +537,11 @@ DISK_SPACE = _optional(
 )
 FINGERPRINTS = _optional(
     "fingerprints",
-    "a resume does not notice other weights or settings, nor a complete run other data",
+    "a launch does not notice other arguments, files, variables, weights or data",
     "`Module.load_state_dict` and transformers' `from_pretrained`, to see which weights the script "
-    "has loaded. Reads a few elements of each weight, the datasets, the settings and the source",
+    "has loaded. On rank 0: `open`, `os.rename` and `os.replace`, to see which configuration files "
+    "it reads and writes, and until the first step `os.environ`. Reads those files, the source, a "
+    "few elements of each weight, and the datasets",
 )
 CACHED = _optional(
     "cached",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import pkgutil
 from collections.abc import Callable
 from contextlib import ExitStack
 from types import FunctionType, ModuleType
@@ -80,6 +81,44 @@ def wrap_with(patches: Patches, owner: type, name: str, make: Callable[[_Call], 
     """Replace a method by ``make(original)``: cheaper than :meth:`Patches.wrap`, but unguarded."""
     original = getattr(owner, name)
     patches.replace(owner, name, functools.update_wrapper(make(original), original))
+
+
+class WatchedBuiltin:
+    """A built-in function of ``module`` that passes the arguments of each call to ``watch`` too.
+
+    Unlike a Python function, it does not become a method as a class's attribute.  It equals the
+    original, because shutil looks functions up in sets such as ``os.supports_follow_symlinks``.
+    ``watch`` is called first, or else ``after`` a call that has succeeded.
+    """
+
+    __wrapped__: _Call
+
+    def __init__(
+        self, module: ModuleType, name: str, watch: Callable[..., object], *, after: bool = False
+    ) -> None:
+        functools.update_wrapper(self, getattr(module, name), updated=())
+        self._place, self._watch, self._after = f"{module.__name__}:{name}", watch, after
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if not self._after:
+            self._watch(*args, **kwargs)
+        try:
+            result = self.__wrapped__(*args, **kwargs)
+        except OSError as error:
+            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            raise  # the traceback ends in the caller, as it would without ftrain
+        if self._after:
+            self._watch(*args, **kwargs)
+        return result
+
+    def __eq__(self, other: object) -> bool:
+        return bool(self.__wrapped__ == other)
+
+    def __hash__(self) -> int:
+        return hash(self.__wrapped__)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, (self._place,)
 
 
 class _OfOneObject(functools.partial[Any]):

@@ -16,7 +16,7 @@ Deciding:
 - ``rules.py``: the table that says which saved run a launch continues, without I/O.
 - ``facts.py``: what the rules know of a launch and a saved run.
 - ``choice.py``: applies the rules to a directory's records, on rank 0.
-- ``new_runs.py``: the runs that a launch with ``--new`` still continues.
+- ``new_runs.py``: how a run's last launch has ended, and which runs ``--new`` still continues.
 - ``messages.py``: what the user is told.
 - ``wording.py``: the differences in the user's words, for those lines and the run's history.
 
@@ -30,17 +30,19 @@ Carrying the choice out:
 
 Describing what is trained:
 
-- ``description.py``: turns live values into a *description*, a short text for each name.
-- ``set_up.py``: describes what the script has set up, and the values that its loop reads.
-- ``script_values.py``: the script's seed, and a Session's output folder.
+- ``reads.py``: notes the files and variables that the set-up reads, and the files that it writes.
+- ``sources.py``: digests the user's own source files.
+- ``inputs.py``: collects the arguments, files and variables, and compares them with a record's.
 - ``weights.py``: fingerprints the initial weights, and notices whether the script loaded them.
+- ``settings.py``: the few live values on which a refusal depends.
+- ``script_values.py``: the script's seed, and a Session's output folder.
 - ``place.py``: a trainer's place in the program: the loops around it, and its output folder.
-- ``outputs.py``: what finished trainers have left in their output folders.
+- ``outputs.py``: what runs have left in their output folders, and the other files that they wrote.
 
 Comparing that with a record:
 
 - ``comparison.py``: compares this process with the saved records.
 - ``changes.py``: builds an ``Identity``, and sorts its differences from a saved one by their kind.
 - ``loads.py``: finds the changes that are meant for a trainer's own load, which is left out.
-- ``differences.py``: compares descriptions, and excuses what follows a limit or the world size.
+- ``differences.py``: compares settings, and excuses what follows a limit or the world size.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, repeat
 from numbers import Real
 from typing import Any
@@ -18,20 +18,19 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.experiment import loads
 from ftrain.runtime.extensions.experiment.differences import (
-    CLASS,
-    DIGEST,
     SEED,
     Circumstances,
     Difference,
     differences,
 )
 from ftrain.runtime.extensions.experiment.facts import Changes, Folder, Limit, Situation
+from ftrain.runtime.extensions.experiment.inputs import OtherInputs
 from ftrain.runtime.extensions.experiment.place import folder_change
 from ftrain.runtime.extensions.experiment.program import TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, Record, withheld_loop
-from ftrain.runtime.extensions.experiment.set_up import libraries_of
+from ftrain.runtime.extensions.experiment.settings import libraries_of
 from ftrain.runtime.extensions.experiment.weights import Weights
-from ftrain.runtime.script.guesses import Rules, is_harmless
+from ftrain.runtime.script.guesses import Rules, is_near_now
 from ftrain.runtime.state.data.dataset_summary import (
     datasets_of,
     describe_sources,
@@ -42,11 +41,11 @@ from ftrain.runtime.state.run_state import RunState
 
 _SOURCES = "sources"
 _CONTENT = "the dataset's content has changed"
+_UNRECORDED = "the source and configuration files, which an earlier release has not recorded"
 _SETTINGS = ("lr", "weight_decay", "momentum", "betas")
 _NAMED = ("lr_scheduler_type", "warmup_steps", "loss_type")
 # The saved random state and data position replace these.
 _REPLACED = (SEED, "Session.seed")
-_DATA = ("trainer.train_dataset", "data.dataset")  # a list of samples is compared as data
 _LIMIT = "the limit"
 _TYPED_SEEDS = range(10**6)
 _CLOCK_MODULI = (10**4, 2**16, 10**5, 10**6)  # as in int(time.time()) % 10000
@@ -149,11 +148,11 @@ def settings_of(groups: Iterable[Mapping[str, Any]]) -> dict[str, str]:
 
 
 def _hyperparameters(settings: Mapping[str, Any]) -> dict[str, str]:
-    """The float and well-known settings.  Others mostly say how to log, evaluate or load data."""
+    """The float and well-known settings, which a sweep may have got from its server."""
     return {
         name: str(getattr(value, "value", value))
         for name, value in settings.items()
-        if name in _NAMED or (type(value) is float and not Rules.PERIOD_SETTING.search(str(name)))
+        if name in _NAMED or (type(value) is float and not is_near_now(value))
     }
 
 
@@ -161,97 +160,94 @@ def changes_of(
     saved: Record,
     now: Identity,
     situation: Situation,
-    of_loop: Sequence[Difference] = (),
+    inputs: OtherInputs,
     is_restored: Callable[[str], bool] = lambda name: False,
 ) -> Changes:
-    """How ``now`` differs from the ``saved`` run, weights aside.
+    """How ``now``, which has these other ``inputs``, differs from the ``saved`` run, weights aside.
 
     Args:
-        of_loop: the differences of a Session's loop, once that has begun.
-        is_restored: whether a restore replaces the value of this name in a registered object.
+        is_restored: whether a restore replaces the value of this name for good.
     """
     before = saved.identity
-    found = _differences(saved, now, situation)
-    limits = _limits(before, now, situation, of_loop)
-    limit = _limit_change(limits)
+    libraries = _first_change(before.libraries, now.libraries)
+    found = _differences(saved, now, situation, upgraded=bool(libraries))
+    limits = _limits(before, now, situation)
     following = []
     if limits:
         growth = limits[0][1] / limits[0][0] if limits[0][0] and limits[0][1] else 1.0
-        following = [one for one in (*found, *of_loop) if one.follows_limit(growth)]
-        following += [one for one in of_loop if one.equals_limit(*limits[0])]
-    found = [one for one in (*found, *of_loop) if one not in following or loads.is_of_load(one)]
-
+        following = [one for one in found if one.follows_limit(growth)]
+    values = [
+        one
+        for one in found
+        if one not in following or loads.is_of_load(one)
+        if not (Rules.SEED_SETTING.search(one.name) and is_generated_seed(one.after, situation))
+    ]
     folder, output = folder_change(before, now, situation.job_ids)
     if folder is Folder.SAME and situation.repeats_time:
         folder = Folder.TIME
-    libraries = _first_change(before.libraries, now.libraries)
-    drift = _drift(saved, found, situation, upgraded=bool(libraries), folder=folder)
-    values = [one for one in found if one not in drift]
-    # A loop that reads the new value may set it again.
-    set_again = {one.numbers for one in of_loop} - {None}
-    ignored = [one for one in values if _is_ignored(one, situation, is_restored)]
     is_other_model = before.world_size == now.world_size and before.topology != now.topology
     gone_back, is_set_back = loads.going_back(saved.own_checkpoint, situation)
     return Changes(
-        folder=folder,
-        limit=limit,
+        arguments=(*inputs.arguments, *(inputs.own_paths if saved.ended else ())),
+        edits=inputs.edits,
         values=tuple(values),
-        ignored=tuple(
-            one for one in ignored if one.name in _REPLACED or one.numbers not in set_again
-        ),
+        ignored=tuple(one for one in values if _is_ignored(one, situation, is_restored)),
         loads=loads.instructions(values, situation),
-        gone_back=gone_back,
-        is_set_back=is_set_back,
-        drift=tuple(drift),
         new_seed=any(one.name == SEED for one in found),
+        limit=_limit_change(limits),
+        limits=_limit_difference(before, now, situation) if limits else None,
         new_schedule=any(_is_of_schedule(one, now) for one in following),
         loop=_first_change(before.loop, now.loop),
         trainer=_was("the trainer", before.trainer, now.trainer),
-        layers="" if libraries else _swapped_class(found),
         model="the model has other parameters or shapes" * bool(now.topology and is_other_model),
-        output=output,
-        limits=_limit_difference(before, now, situation, of_loop) if limits else None,
         libraries=libraries,
+        folder=folder,
+        output=output,
+        gone_back=gone_back,
+        is_set_back=is_set_back,
         **_data_changes(before, now),
-    )
-
-
-def circumstances_of(saved: Identity, now: Identity, situation: Situation) -> Circumstances:
-    """What may explain other settings.  In a restart, a program may have skipped a trainer."""
-    return Circumstances(
-        growth=now.world_size / saved.world_size if saved.world_size else 1.0,
-        restart=situation.restart and saved.position == now.position,
-        seeded=situation.seeded,
-        directories=(saved.directory, now.directory),
     )
 
 
 # ---- settings
 
 
-def _differences(saved: Record, now: Identity, situation: Situation) -> list[Difference]:
+def _differences(
+    saved: Record, now: Identity, situation: Situation, *, upgraded: bool
+) -> list[Difference]:
     """The settings that differ from those that the run has trained with."""
     before = saved.identity
+    is_described = bool(before.configuration and now.configuration)
+    # The script still has the edits that an earlier version has overruled.
+    overruled = {
+        k for k in saved.in_effect if before.configuration.get(k) == now.configuration.get(k)
+    }
+    old, new = (
+        {
+            "optimizer." * (name in _SETTINGS) + name: text
+            for name, text in one.settings.items()
+            if situation.checks and not (is_described and name in _SETTINGS)
+        }
+        | (one.configuration if is_described else {})
+        for one in (before, now)
+    )
+    circumstances = Circumstances(
+        growth=now.world_size / before.world_size if before.world_size else 1.0,
+        restart=situation.restart and before.position == now.position,
+        directories=(before.directory, now.directory),
+    )
+
+    def counts(one: Difference) -> bool:
+        if one.name in overruled or loads.asks_nothing_new(
+            one, loads_output=situation.loads_output
+        ):
+            return False
+        # A part of a field, such as a RoPE scaling's factor, comes and goes with the field's value.
+        is_part = one.changes_meaning and one.name.removeprefix("model.").count(".") > 1
+        return one.in_both or (is_part and not upgraded and before.inputs is not None)
+
+    found = list(filter(counts, differences(old | saved.in_effect, new, circumstances)))
     same_size = before.world_size == now.world_size
-    found = []
-    if before.configuration and now.configuration:
-        # A restart has the edits again that an earlier version has overruled.
-        trained = before.configuration | ({} if situation.restart else saved.in_effect)
-        found = differences(trained, now.configuration, circumstances_of(before, now, situation))
-        # The loop's variables are a change of their own, also where a callback reads them.
-        of_loop = before.loop.keys() & now.loop.keys()
-        found = [one for one in found if one.name.rpartition(": ")[2] not in of_loop]
-        found = [one for one in found if one.in_both or not _is_harmless_now(one.name)]
-        is_own = situation.loads_output
-        found = [one for one in found if not loads.asks_nothing_new(one, loads_output=is_own)]
-        found = [one for one in found if not (one.name in _DATA and DIGEST in (one.after or ""))]
-    elif situation.checks:
-        names = [name for name in before.settings if name in now.settings]
-        old, new = (
-            {"optimizer." * (name in _SETTINGS) + name: one.settings[name] for name in names}
-            for one in (before, now)
-        )
-        found = differences(old, new, circumstances_of(before, now, situation))
     apart = [] if situation.restart else [Difference(SEED, before.seed, now.seed)]
     # A script's own seed may follow the number of ranks.
     if same_size and not situation.restart:
@@ -261,39 +257,9 @@ def _differences(saved: Record, now: Identity, situation: Situation) -> list[Dif
     return [one for one in apart if one.before and one.after and one.before != one.after] + found
 
 
-def _is_harmless_now(name: str) -> bool:
-    """An earlier version may have recorded a setting that is known to be harmless by now."""
-    return any(is_harmless(part, selects=True) for part in name.split("."))
-
-
-def _drift(
-    saved: Record, found: list[Difference], situation: Situation, *, upgraded: bool, folder: Folder
-) -> list[Difference]:
-    """The differences that are no choice of the user's for an experiment."""
-    is_edited = upgraded or any(one.is_code for one in found)
-    has_new_arguments = situation.same_command is False
-    # An upgrade may change a default.  Between the jobs of a chain nothing else explains that.
-    new_defaults = upgraded and not has_new_arguments and folder in (Folder.TIME, Folder.JOB)
-
-    def is_drift(one: Difference) -> bool:
-        if one.is_code:
-            return True
-        if not one.in_both:
-            return is_edited or not has_new_arguments
-        if one.name in saved.in_effect and saved.identity.configuration.get(one.name) == one.after:
-            return True  # the previous launch had it too
-        if Rules.SEED_SETTING.search(one.name) and is_generated_seed(one.after or "", situation):
-            return True
-        return new_defaults and not (
-            one.changes_meaning or _is_of_optimizer(one) or one.name == SEED
-        )
-
-    return list(filter(is_drift, found))
-
-
-def is_generated_seed(text: str, situation: Situation) -> bool:
+def is_generated_seed(text: str | None, situation: Situation) -> bool:
     """Whether a seed is from the clock, the job or the operating system, and not from the user."""
-    if not text.isdigit():
+    if not (text and text.isdigit()):
         return False
     if text in situation.job_ids:
         return True
@@ -317,18 +283,11 @@ def _is_ignored(one: Difference, situation: Situation, is_restored: Callable[[st
         return True
     if not one.in_both or (situation.overrides and _is_of_optimizer(one)):
         return False
-    if one.name.startswith("optimizer") and one.is_class:
+    if one.name.startswith("optimizer") and "." not in one.name:
         # A framework's wrapper, or a fused version, has the optimizer's name with a prefix.
         short, long = sorted((one.before or "", one.after or ""), key=len)
         return not long.endswith(short)
-    return one.name.startswith("optimizer") or is_restored(one.name)
-
-
-def _swapped_class(found: Sequence[Difference]) -> str:
-    classes = [one for one in found if one.name.startswith(CLASS)]
-    gone = next((one.before for one in classes if one.before), "")
-    new = next((one.after for one in classes if one.after), "")
-    return f"the model has {new} in place of {gone}" if gone and new else ""
+    return is_restored(one.name)
 
 
 # ---- the limit
@@ -336,9 +295,7 @@ def _swapped_class(found: Sequence[Difference]) -> str:
 _Limits = list[tuple[float | None, float | None]]
 
 
-def _limits(
-    saved: Identity, now: Identity, situation: Situation, of_loop: Sequence[Difference]
-) -> _Limits:
+def _limits(saved: Identity, now: Identity, situation: Situation) -> _Limits:
     """The limits that differ, before and now, unless they only follow the number of ranks."""
     pairs = [(old, new) for old, new in zip(saved.limits, now.limits, strict=False) if old != new]
     if now.total_steps and any(None in pair for pair in pairs):  # as steps in place of epochs
@@ -347,8 +304,6 @@ def _limits(
         if saved.total_steps or trained > now.total_steps:
             old = saved.total_steps or trained
             pairs = [(old, now.total_steps)] if old != now.total_steps else pairs
-    # A loop may count its steps or epochs by itself.
-    pairs = pairs or [one.numbers for one in of_loop if one.numbers and one.is_limit]
     growth = now.world_size / saved.world_size if saved.world_size else 1.0
 
     def follows_ranks(old: float | None, new: float | None) -> bool:
@@ -367,9 +322,7 @@ def _limit_change(limits: _Limits) -> Limit:
     return Limit.HIGHER if is_higher else Limit.LOWER
 
 
-def _limit_difference(
-    saved: Identity, now: Identity, situation: Situation, of_loop: Sequence[Difference]
-) -> Difference:
+def _limit_difference(saved: Identity, now: Identity, situation: Situation) -> Difference:
     """The limits that differ, under the names that the user knows."""
     names = chain(situation.limit_names, repeat(_LIMIT))
     found = [
@@ -377,8 +330,6 @@ def _limit_difference(
         for name, old, new in zip(names, saved.limits, now.limits, strict=False)
         if old != new
     ]
-    if not found:  # the loop counts its steps or epochs by itself
-        return next(one for one in of_loop if one.is_limit)
     if len(found) == 1:
         return found[0]
     # As max_steps in place of num_train_epochs.
@@ -426,4 +377,6 @@ def _data_changes(saved: Identity, now: Identity) -> dict[str, Any]:
     if saved.content and now.content and saved.content != now.content:
         return {"content": _CONTENT}
     lacking = "" if saved.content else "most of the data, of which the run has only a few samples"
-    return {"uncompared": now.uncompared or saved.uncompared or lacking}
+    data = now.uncompared or saved.uncompared or lacking
+    files = _UNRECORDED * (saved.inputs is None)
+    return {"uncompared": ", and ".join(filter(None, (files, data)))}

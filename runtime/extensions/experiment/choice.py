@@ -1,8 +1,8 @@
 """Applies the rules to a run directory's records, and works out what all ranks are to do.
 
-A trainer's choice is made before the restore.  A Session's script may only evaluate, and its loop
-has values of its own.  So a Session first gets the nearest run's state, and the choice is made when
-its loop begins a step or ends without one.  If that is another one, the script starts again.
+A trainer's choice is made before the restore.  A Session's script may only evaluate, and may read
+further inputs before its loop.  So a Session first gets the nearest run's state, and the choice is
+made when its loop begins a step or ends without one.  If that is another, the script starts again.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import os
 import secrets
-import sys
 import time
 from collections.abc import Callable, Collection
 from dataclasses import replace as changed
@@ -31,8 +30,9 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import is_on
 from ftrain.runtime.extensions.experiment import messages, wording
 from ftrain.runtime.extensions.experiment.facts import Facts, Folder, Limit, Situation
+from ftrain.runtime.extensions.experiment.inputs import script_arguments
 from ftrain.runtime.extensions.experiment.new_runs import RunEnd, open_token, read_end
-from ftrain.runtime.extensions.experiment.outputs import Outputs
+from ftrain.runtime.extensions.experiment.outputs import Outputs, has_results
 from ftrain.runtime.extensions.experiment.place import folder_change
 from ftrain.runtime.extensions.experiment.program import History, TrainerCall
 from ftrain.runtime.extensions.experiment.records import Identity, PastChange, Record
@@ -45,10 +45,11 @@ from ftrain.runtime.extensions.experiment.rules import (
     decide,
     nearest,
 )
-from ftrain.runtime.script.generated import command_digests, is_same_command, job_ids
+from ftrain.runtime.script.generated import command_digests, job_ids
 
 _REPEATS_MAX = 3  # of a finished trainer in one launch, whose restarts each make it another one
 _SESSION_LIMITS = ("total_steps", "total_updates", "the number of epochs")
+_SEED_BITS = 48
 _IMPORTS_S = 60  # that a script without the launcher may have run before it imported ftrain
 _IMPORTED_NS = time.monotonic_ns()
 
@@ -85,6 +86,7 @@ class Choice(msgspec.Struct, frozen=True):
     doubtful: bool = False  # it probably won't
     next_number: int = 0  # for a new run, if a rank may have the script start again for one
     why_new: str = ""  # the reason for that, if the set-up alone has one
+    new_seed: int = 0  # for that run, if it needs one
 
 
 class Histories(Protocol):
@@ -112,13 +114,19 @@ class Histories(Protocol):
 def command_of(environment: RankEnvironment) -> TypedCommand:
     """The launch's command.  Without the launcher, only the script's arguments are known."""
     context = environment.context
-    return context.command if context else TypedCommand(digests=command_digests(sys.argv[1:]))
+    return context.command if context else TypedCommand(digests=command_digests(script_arguments()))
+
+
+def _began_ns(environment: RankEnvironment) -> int:
+    """When the script has begun, at the earliest, on the monotonic clock."""
+    context = environment.context
+    return context.start_ns if context else _IMPORTED_NS - _IMPORTS_S * 10**9
 
 
 def situation_of(environment: RankEnvironment, call: TrainerCall) -> Situation:
     """What is known of the launch itself, whichever record it is compared with."""
     context, config = environment.context, environment.config
-    began_ns = context.start_ns if context else _IMPORTED_NS - _IMPORTS_S * 10**9
+    began_ns = _began_ns(environment)
     now_s = int(time.time()) + 1
     return Situation(
         run=config.launch.run,
@@ -127,7 +135,7 @@ def situation_of(environment: RankEnvironment, call: TrainerCall) -> Situation:
         seeded=context is not None,
         joining=bool(config.fleet.coordinator and not config.fleet.directory),
         job_ids=job_ids(),
-        arguments=tuple(sys.argv[1:]),
+        arguments=script_arguments(),
         program=command_of(environment).program,
         limit_names=call.limit_names if call.name else _SESSION_LIMITS,
         own_checkpoint=call.own_checkpoint,
@@ -138,8 +146,8 @@ def situation_of(environment: RankEnvironment, call: TrainerCall) -> Situation:
 def _trains_with_change(facts: Facts) -> bool:
     """Whether the launch's differences reach a step.  A running fleet's own values apply."""
     situation = facts.situation
-    has_no_step = situation.steps_left is not None and situation.steps_left <= 0
-    is_idle = facts.finished or has_no_step or facts.changes.limit is Limit.ZERO
+    is_over = situation.steps_left is not None and situation.steps_left <= 0
+    is_idle = facts.has_no_step or is_over or facts.changes.limit is Limit.ZERO
     return not (is_idle or situation.trains is False or situation.restart or situation.joining)
 
 
@@ -180,8 +188,11 @@ class Chooser:
         is_first = not history.count and not any(map(self._is_of_this_launch, saved))
         self._can_restart = self._can_switch and context is not None and is_first
         self._request = context.formation.request if context and is_first else None
-        self._open_token = history.token or open_token(
-            saved, command_of(environment).digests, Path(directory)
+        # The later trainers of a run that was begun with --new have the first one's token.
+        is_new = environment.config.launch.run == "new"
+        digests = command_of(environment).digests
+        self._open_token = history.token or (
+            open_token(saved, digests, Path(directory)) if is_new else ""
         )
 
     # ---- the rules
@@ -190,8 +201,10 @@ class Chooser:
         """The run to compare the launch with, and what the rules say; None if there is none."""
         found = []
         for record in self._candidates():
-            facts = compare(record, self.situation(record, trains))
-            facts = changed(facts, changes=changed(facts.changes, gone=self._missing_output(facts)))
+            facts = compare(self._as_continued(record), self.situation(record, trains))
+            facts = changed(facts, record=record)
+            gone, overwrites = self._missing_output(facts), self._overwrites(facts)
+            facts = changed(facts, changes=changed(facts.changes, gone=gone, overwrites=overwrites))
             # Under plain python, as in a notebook, the same call may be made again to continue.
             again = not facts.changes.texts() or facts.changes.limit is Limit.HIGHER
             if record.number not in self._history.used or again:
@@ -210,26 +223,48 @@ class Chooser:
             return [one for one in found if one.number not in self._history.used]
         return found
 
+    def _last_of_program(self, record: Record) -> Record:
+        """The newest of the trainers that have followed this one in its run, or itself."""
+        same = (one for one in reversed(self._saved) if one.token == record.token)
+        return next(same, record) if record.token else record
+
+    def _as_continued(self, record: Record) -> Record:
+        """A finished trainer with the inputs that its program has been continued with since."""
+        last = self._last_of_program(record)
+        own, newer = record.identity.inputs, last.identity.inputs
+        if not (own and newer) or last.identity.position <= record.identity.position:
+            return record
+        inputs = replace(
+            own,
+            arguments=newer.arguments if last.launch != record.launch else own.arguments,
+            sources={name: newer.sources.get(name, one) for name, one in own.sources.items()},
+            files={name: newer.files.get(name, one) for name, one in own.files.items()},
+            variables={name: newer.variables.get(name, one) for name, one in own.variables.items()},
+        )
+        return replace(record, identity=replace(record.identity, inputs=inputs))
+
     def situation(self, record: Record, trains: bool | None = None) -> Situation:
         """How ``record`` relates to this launch."""
         environment, history = self._environment, self._history
+        context, end = environment.context, read_end(Path(self._directory), record.token)
         is_begun = bool(record.token) and record.token == self._open_token
         if is_begun and trains is False:  # only now it shows that the run has finished
-            is_begun = read_end(Path(self._directory), record.token) is RunEnd.NOT_YET
+            is_begun = end in (RunEnd.NOT_YET, RunEnd.FAILED)
+        # Without the launcher, the script may be a notebook's, which does not end.
+        is_interrupted = context is not None and end is RunEnd.NOT_YET
+        is_mid_program = end is not RunEnd.SCRIPT_ENDED and not self._last_of_program(record).ended
         steps_left = -1 if trains is False else None
         if self._now.total_steps:
             steps_left = math.ceil(self._now.total_steps) - self._own_step(record)
-        digests = record.command.digests
-        is_same = is_same_command(digests, command_of(environment).digests)
         return changed(
             situation_of(environment, self._call),
             restart=self._is_of_this_launch(record),
-            same_command=is_same if digests else None,
             is_begun=is_begun,
             is_newest=record.number == self._saved[-1].number,
-            script_ended=self._outputs.script_ended,
+            end=end,
+            script_goes_on=is_interrupted or (record.ended and is_mid_program),
+            other_seed=context is not None and record.run_seed not in (0, context.formation.seed),
             retrained=bool(history.trained - {record.number}),
-            has_output=bool(self._call.name) or record.number in self._outputs.trainers,
             own_step=self._own_step(record),
             loads_output=self._loads_output_of(record),
             steps_left=steps_left,
@@ -256,12 +291,24 @@ class Chooser:
         saved, situation = facts.record, facts.situation
         resumes = self._call.expects_state and self._call.skips_checkpoint
         output = self._outputs.trainers.get(saved.number)
-        has_ended = saved.ended if self._call.name else facts.finished
+        has_ended = saved.ended if self._call.name else facts.has_no_step
         if resumes or output is None or situation.restart or not (has_ended and situation.checks):
             return ""
-        if facts.changes.loop or facts.changes.folder is Folder.OTHER or facts.changes.values:
+        if facts.changes.loop or facts.changes.folder is Folder.OTHER:
             return ""
         return output.missing(output.located(saved.identity.output, self._now.output))
+
+    def _overwrites(self, facts: Facts) -> bool:
+        """Whether a new run would write to a folder that has the finished run's results."""
+        is_asked = facts.finished and not (facts.has_same_inputs or facts.is_excused)
+        if not is_asked or facts.changes.folder is not Folder.SAME:
+            return False
+        # What this start's set-up has written there is no result.
+        until_s = time.time() - (time.monotonic_ns() - _began_ns(self._environment)) / 1e9
+        until_s = until_s if self._environment.context else math.inf
+        paths = facts.now.output, *facts.now.other_outputs.values()
+        local = (path for path in paths if path and "://" not in path)
+        return any(has_results(path, facts.record.began_s, until_s) for path in local)
 
     def path_of(self, record: Record) -> str | None:
         """Where its state is: "" for the planned restore, or else a manifest; None if nowhere."""
@@ -282,6 +329,8 @@ class Chooser:
         if asked.isdigit() and is_first and all(one.number != int(asked) for one in self._saved):
             return Choice(refusal=messages.no_such_run(self._environment, self._saved))
         match = self.match(compare)
+        if match is not None and (seed := self._seed_to_compare(match)):
+            return Choice(request=StartRequest(seed=seed))
         if self._call.name or match is None:
             return self._outcome(match)
         facts = match.facts
@@ -302,6 +351,7 @@ class Chooser:
             doubtful=match.verdict is not OWN,
             next_number=self._next_number * self._can_restart,
             why_new=messages.why_new(facts, match.reason) if match.verdict is OTHER else "",
+            new_seed=self._new_seed(),
         )
         return choice if choice.doubtful else self._with_history(choice, record)
 
@@ -318,8 +368,7 @@ class Chooser:
         if own is not None:
             return Choice(request=StartRequest(own.number, seed=self._other_seed(own)))
         why = messages.why_new(match.facts, match.reason) if match else ""
-        request = StartRequest(self._next_number, why)
-        return self._with_history(Choice(Source.NONE, self._next_number, request=request), None)
+        return self._starting_again(self._next_number, why, self._new_seed() if match else 0)
 
     def _outcome(self, match: Match | None) -> Choice:
         if match is None:
@@ -328,9 +377,7 @@ class Chooser:
             return self._starting(self._next_number, why or HAS_NEW * asks_new, None)
         facts = match.facts
         if match.verdict is REFUSED:
-            seed = self._other_seed(facts.record)  # the script's random values may be to blame
-            request = StartRequest(seed=seed)
-            return Choice(request=request) if seed else self._refusal(facts, match.reason)
+            return self._refusal(facts, match.reason)
         if match.verdict is OTHER:
             return self._starting(self._next_number, messages.why_new(facts, match.reason), facts)
         has_loaded = self._call.expects_state is False and self._call.from_checkpoint
@@ -357,7 +404,9 @@ class Chooser:
         environment, record = self._environment, facts.record
         step = self._own_step(record)
         # Replica groups decide together whether a trainer has finished.
-        finished = facts.finished and not (environment.config.fleet.coordinator and self._call.name)
+        finished = facts.has_no_step and not (
+            environment.config.fleet.coordinator and self._call.name
+        )
         text = messages.continues(environment, facts, step, self._source_text(record, path))
         left_behind = self._left_behind(record) or self._passed_over(facts)
         change = wording.past_change(facts, step) if step and _trains_with_change(facts) else None
@@ -385,6 +434,7 @@ class Chooser:
             text=". ".join(filter(None, (text, report.left_behind))),
             report=report,
             next_number=self._next_number * self._can_restart,
+            new_seed=self._new_seed(),
         )
         return self._with_history(choice, record)
 
@@ -406,9 +456,12 @@ class Chooser:
         """The choice of no saved state, instead of the run of ``facts``."""
         record = Record(identity=self._now, number=number)
         has_left_out = self._call.expects_state and self._call.skips_checkpoint
-        if has_left_out and self._can_restart:
-            request = StartRequest(number, why)  # so that it loads what the script asks for
-            return self._with_history(Choice(Source.NONE, number, request=request), None)
+        # The program's other trainers need the same random split as before.
+        is_redone = facts is not None and facts.changes.gone and facts.record.is_one_of_several
+        is_another = facts is not None and number == self._next_number and not is_redone
+        seed = self._new_seed() if is_another else 0
+        if seed or (has_left_out and self._can_restart):  # to load what the script asks for
+            return self._starting_again(number, why, seed)
         if obstacle := self._obstacle():
             if facts is not None and facts.changes.texts() and not facts.asks_new:
                 return self._refusal(facts, obstacle)
@@ -421,6 +474,11 @@ class Chooser:
         text += f". {left_behind}" if left_behind else kept
         report = ChoiceReport("new", number, left_behind)
         return self._with_history(Choice(Source.NONE, number, text=text, report=report), None)
+
+    def _starting_again(self, number: int, why: str, seed: int) -> Choice:
+        """The script starts again without saved state.  A new ``seed`` has no history yet."""
+        choice = Choice(Source.NONE, number, request=StartRequest(number, why, seed))
+        return choice if seed else self._with_history(choice, None)
 
     def _obstacle(self) -> str:
         """Why no new run can start here."""
@@ -462,9 +520,32 @@ class Chooser:
     # ---- what the script has got from the launcher before the choice
 
     def token(self) -> str:
-        """For a run that starts with ``--new``: the one that all of the program's trainers have."""
+        """For a run that starts now: the one that all of the program's trainers have."""
         of_launch = (one.token for one in self._saved if self._is_of_this_launch(one))
         return next(filter(None, of_launch), "") or self._open_token or secrets.token_hex(8)
+
+    def _new_seed(self) -> int:
+        """Another seed for a new run, if the script has got a saved run's and can start again."""
+        context = self._environment.context
+        if (
+            context is None
+            or not self._can_restart
+            or not self._may_be_used(context.formation.seed)
+        ):
+            return 0
+        return secrets.randbits(_SEED_BITS)
+
+    def _may_be_used(self, seed: int) -> bool:
+        """Whether a saved run may have this seed.  Earlier versions have not recorded theirs."""
+        is_drawn = self._request is not None and self._request.reason and self._request.seed
+        is_fresh = self._environment.config.launch.run == "new" or is_drawn
+        return any(one.run_seed == seed or not (one.run_seed or is_fresh) for one in self._saved)
+
+    def _seed_to_compare(self, match: Match) -> int:
+        """The run's own seed, if the script's random values may be all that differs from it."""
+        is_in_doubt = match.verdict is not OWN and not match.facts.asks_new
+        is_near = is_in_doubt and match.facts.may_differ_by_seed
+        return self._other_seed(match.facts.record) if is_near else 0
 
     def _other_seed(self, record: Record) -> int:
         """The seed that the run has begun with, if the script has to start again with it."""
@@ -483,8 +564,9 @@ class Chooser:
         context = self._environment.context
         if self.histories is None or context is None or not self._can_switch:
             return choice
-        # Each seed has its own histories.  Earlier versions have not recorded theirs.
-        seeds = {context.formation.seed} | (set() if context.config.launch.run == "new" else {0})
+        # Each seed has its own histories.
+        seed = context.formation.seed
+        seeds = {seed, 0} if self._may_be_used(seed) else set()
         numbers = {one.number for one in self._saved if one.run_seed in seeds}
         replaced = numbers if self._outputs.script_ended else self._replaced()
         number = choice.branch or choice.number

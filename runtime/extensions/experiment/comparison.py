@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from dataclasses import replace as changed
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -15,126 +16,154 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import guarded, is_on
 from ftrain.runtime.extensions.experiment.changes import (
     changes_of,
-    circumstances_of,
     identify,
     place_of,
     training_data,
 )
-from ftrain.runtime.extensions.experiment.differences import UNKNOWN, Difference
-from ftrain.runtime.extensions.experiment.facts import Facts, Folder, OtherWeights, Situation
+from ftrain.runtime.extensions.experiment.facts import (
+    Facts,
+    Folder,
+    Origin,
+    OtherWeights,
+    Situation,
+)
+from ftrain.runtime.extensions.experiment.inputs import LaunchInputs, OtherInputs
+from ftrain.runtime.extensions.experiment.new_runs import ended_s
+from ftrain.runtime.extensions.experiment.outputs import Outputs
 from ftrain.runtime.extensions.experiment.place import add_outputs
 from ftrain.runtime.extensions.experiment.program import History, TrainerCall
-from ftrain.runtime.extensions.experiment.records import Identity, Record
-from ftrain.runtime.extensions.experiment.set_up import (
-    LoopValues,
-    describe_set_up,
-    lines_of_callers,
-)
+from ftrain.runtime.extensions.experiment.reads import READS
+from ftrain.runtime.extensions.experiment.records import Identity, Inputs, Record
+from ftrain.runtime.extensions.experiment.settings import describe_set_up, has_stepped
 from ftrain.runtime.state.data.content import Content, digest_content
 from ftrain.runtime.state.loading.owner import ReadSaved
 from ftrain.runtime.state.run_state import RunState
-from ftrain.runtime.step.restore.restorer import collector_paused
 
-_UNCHECKED = Content("", "the settings, the code, the weights and the data")
+_UNCHECKED = Content("", "the arguments, the files, the weights and the data")
 _NO_DATA = Content("", "the data, which ftrain is not given")
 
 
 @dataclass(slots=True)
 class _Compared:
-    """What was found out about one record.  All but the loop is read before the restore."""
+    """What was found out about one record.  All but the inputs is read before the restore."""
 
     record: Record
     situation: Situation
     now: Identity
+    inputs: OtherInputs
     frozen: OtherWeights = field(default_factory=OtherWeights)
     trainable: OtherWeights = field(default_factory=OtherWeights)
-    of_loop: list[Difference] = field(default_factory=list)
 
 
 class Comparison:
     """Created before any restore.  ``call`` has no name for the script's own Session."""
 
     def __init__(
-        self, run: RunState, environment: RankEnvironment, call: TrainerCall, history: History
+        self,
+        run: RunState,
+        environment: RankEnvironment,
+        directory: str,
+        call: TrainerCall,
+        history: History,
     ) -> None:
         self.now, self.weights = identify(run, call, history.count, environment)
         self._run = run
         self._environment = environment
+        self._directory = directory
         self._call = call
-        self._written = history.written
-        self._set_up_lines = {} if call.name else lines_of_callers()
-        # By whether it is in full, and whether it has the digests of version 0.5.0.
-        self._descriptions: dict[tuple[bool, bool], dict[str, str]] = {}
+        describes = not (call.name and environment.rank)  # rank 0 does for a trainer
+        found = guarded(FINGERPRINTS)(describe_set_up)(run, call) if describes else None
+        self.now = replace(self.now, configuration=found or {})
+        self._inputs: LaunchInputs | None = None
         self._content: Content | None = None
-        self._saved_objects: Mapping[str, Any] = {}
-        self._restored_names: set[str] = set()  # of the values that saved objects have too
+        self._has_stepped = has_stepped(run)
+        self._restored_names: set[str] = set()  # of the settings that a restore replaces for good
         self._compared: dict[int, _Compared] = {}  # by the record's number
         self._of_loop: dict[str, Any] = {}  # the fields of an Identity that a Session's loop sets
 
+    # ---- the inputs
+
+    @property
+    def inputs(self) -> LaunchInputs | None:
+        """None on other ranks than 0, or if the comparison is turned off."""
+        if self._inputs is None and self._environment.rank == 0:
+            self._inputs = guarded(FINGERPRINTS)(LaunchInputs)(self._environment, self._directory)
+        return self._inputs if is_on(FINGERPRINTS) else None
+
+    @guarded(FINGERPRINTS)
+    def inputs_to_store(self, saved: Record | None) -> Inputs | None:
+        """This launch's.  A run that it continues from ``saved`` keeps what it was begun with."""
+        if self.inputs is None:
+            return None
+        found = self.inputs.record(replace(self.now, **self._of_loop))
+        before = saved and saved.identity.inputs
+        return replace(found, checkpoints=before.checkpoints) if before else found
+
+    @guarded(FINGERPRINTS)
+    def later_sources(self) -> Mapping[str, str]:
+        """See :meth:`LaunchInputs.later_sources`."""
+        return self._inputs.later_sources() if self._inputs else {}
+
+    @guarded(FINGERPRINTS)
+    def _other_inputs(self, saved: Record, situation: Situation) -> OtherInputs | None:
+        if situation.restart or self.inputs is None:
+            return None
+        written = Outputs.read(self._directory).written
+        return self.inputs.compare(saved, replace(self.now, **self._of_loop), written)
+
+    @guarded(FINGERPRINTS)
+    def _loads_own_checkpoint(self, saved: Record) -> bool:
+        if self._has_stepped and not READS.checkpoints:  # ftrain has not seen from where
+            return True
+        until_s = ended_s(Path(self._directory), saved.token)
+        return bool(self.inputs and self.inputs.loads_own_checkpoint(saved, self.now, until_s))
+
     # ---- before the restore
 
-    def described(
-        self, saved: Record | None, situation: Situation, *, to_compare: bool = False
-    ) -> Identity:
-        """This set-up, to store or ``to_compare``.  A restart takes most of it from ``saved``."""
+    def described(self, saved: Record | None, situation: Situation) -> Identity:
+        """This set-up, without its inputs.  A restart takes the data's digest from ``saved``."""
         now = self.now
         before = saved.identity if saved else Identity()
         is_same_place = (before.position, before.world_size) == (now.position, now.world_size)
-        describes = not (self._call.name and self._environment.rank)  # rank 0 does for a trainer
-        if situation.restart and is_same_place and (before.configuration or not describes):
-            quick = self._description(in_full=False) if describes else {}
+        if situation.restart and is_same_place:
             return replace(
                 now,
-                configuration=before.configuration | quick,
-                loop_values=before.loop_values,
+                configuration=before.configuration | now.configuration,
                 limits=[*now.limits, *before.limits[len(now.limits) :]],
-                resolves_calls=before.resolves_calls,
                 content=before.content,
                 uncompared=before.uncompared,
             )
-        released = to_compare and bool(before.configuration) and not before.resolves_calls
         self._content = self._content or self._read_content() or _UNCHECKED
-        return replace(
-            now,
-            configuration=self._description(in_full=True, released=released) if describes else {},
-            resolves_calls=not released,
-            content=self._content.digest,
-            uncompared=self._content.uncompared,
-        )
-
-    def _description(self, *, in_full: bool, released: bool = False) -> dict[str, str]:
-        if (in_full, released) not in self._descriptions:
-            describe = guarded(FINGERPRINTS)(describe_set_up)
-            with collector_paused():  # a large code base's syntax trees have millions of objects
-                found = describe(self._run, self._call, in_full=in_full, released=released)
-            written = dict.fromkeys(self._written, UNKNOWN)
-            self._descriptions[in_full, released] = {} if found is None else found | written
-        return self._descriptions[in_full, released]
+        return replace(now, content=self._content.digest, uncompared=self._content.uncompared)
 
     @guarded(FINGERPRINTS)
     def _read_content(self) -> Content:
         datasets = [one for one in training_data(self._run, self._call) if one is not None]
         return digest_content(datasets) if datasets else _NO_DATA
 
-    def see_objects(self, saved: Mapping[str, Any]) -> None:
-        """Take the ``saved`` states of the registered objects, which show what a restore sets."""
+    def see_state(self, state: Mapping[str, Any], saved: Record) -> None:
+        """Take the small ``state`` of the ``saved`` run, which shows what a restore sets."""
         training = self._run.training
-        self._saved_objects = {
-            name: state
-            for name, state in saved.items()
+        objects = {
+            name: one
+            for name, one in state.get("objects", {}).items()
             if not (
                 training.overrides
                 and training.hyperparameters.is_scheduler(training.objects.get(name))
             )
         }
+        names = {*self.now.configuration, *(f"optimizer.{one}" for one in self.now.settings)}
+        self._restored_names = {n for n in names if n.startswith("optimizer.") or _has(objects, n)}
+        if not self._call.name and _has_set_rate(state, saved):
+            self._restored_names.discard("optimizer.lr")  # see NewValues.watch()
 
     def compare(self, saved: Record, situation: Situation, read: ReadSaved | None) -> Facts:
         """Compare the set-up with ``saved``, whose tensors ``read`` may give."""
         if self._environment.rank == 0 and not situation.restart:
             load_texts(self._environment.run_dir)
-        now = self.described(saved, situation, to_compare=True)
-        self._restored_names |= {n for n in now.configuration if _has(self._saved_objects, n)}
-        compared = self._compared[saved.number] = _Compared(saved, situation, now)
+        now = self.described(saved, situation)
+        inputs = self._other_inputs(saved, situation) or OtherInputs()
+        compared = self._compared[saved.number] = _Compared(saved, situation, now, inputs)
         weights = self.weights
         # The run may have trained on under this very set-up.
         if (
@@ -147,14 +176,14 @@ class Comparison:
             decides = compared.frozen or facts.loaded_weights or facts.unknown_weights
             if decides and read is not None and facts.changes.folder is not Folder.OTHER:
                 compared.frozen, compared.trainable = weights.compare(saved.identity.weights, read)
+            may_be_own = compared.trainable and not (situation.retrained or situation.restart)
+            if decides and may_be_own and self._loads_own_checkpoint(saved):
+                compared.trainable = changed(compared.trainable, origin=Origin.OWN)
         return self.facts(saved.number)
 
     def release(self) -> None:
-        """The restore is over: drop what would keep GPU memory or the trainer allocated."""
+        """The restore is over: drop what would keep GPU memory allocated."""
         self.weights = None
-        self._call.parts = {}
-        self._saved_objects = {}
-        self._descriptions.clear()
 
     # ---- at any time
 
@@ -166,9 +195,15 @@ class Comparison:
         record, known = one.record, situation or one.situation
         if not self._compares_settings(record):
             now = replace(now, configuration={}, settings={}, torch_seed="")
-        changes = changes_of(record, now, known, one.of_loop, self._restored_names.__contains__)
+        changes = changes_of(record, now, known, one.inputs, self._is_restored)
         return Facts(
             record, now, changed(changes, frozen=one.frozen, trainable=one.trainable), known
+        )
+
+    def _is_restored(self, name: str) -> bool:
+        """Without a saved state to look at, the optimizer's settings are known to be."""
+        return name in self._restored_names or (
+            not self._restored_names and name.startswith("optimizer.")
         )
 
     def save_texts(self) -> None:
@@ -185,7 +220,7 @@ class Comparison:
     # ---- a Session's loop
 
     def loop_began(self, epochs: float | None) -> dict[str, Any]:
-        """Compare the loop that begins now with each record.  Returns its part of an Identity."""
+        """Compare what the script has read since its Session.  Returns fields of an Identity."""
         call = self._call
         if not call.output:  # the script may name its folder after it has created the Session
             guarded(FINGERPRINTS)(add_outputs)(call, files=False)
@@ -194,32 +229,20 @@ class Comparison:
             name: place[name] for name in ("output", "output_from_run", "other_outputs")
         }
         self._of_loop["limits"] = [*self.now.limits, epochs]
-        values = self._read_loop(self._compared.values()) or {}
-        self.save_texts()
-        return self._of_loop | {"loop_values": values}
+        for one in self._compared.values():
+            one.inputs = self._other_inputs(one.record, one.situation) or OtherInputs()
+        return self._of_loop
 
-    @guarded(FINGERPRINTS)
-    def _read_loop(self, compared: Iterable[_Compared]) -> dict[str, str]:
-        arguments = self._run, self._set_up_lines, self._call.output
-        values = {True: LoopValues(*arguments)}  # by Identity.resolves_calls
-        for one in compared:
-            saved = one.record.identity
-            if not (saved.loop_values and self._compares_settings(one.record)):
-                continue
-            if saved.resolves_calls not in values:
-                values[False] = LoopValues(*arguments, released=True)
-            circumstances = circumstances_of(saved, self.now, one.situation)
-            one.of_loop = values[saved.resolves_calls].differences(saved.loop_values, circumstances)
-        return values[True].stored()
+
+def _has_set_rate(state: Mapping[str, Any], saved: Record) -> bool:
+    """Whether the run's loop has set the learning rate itself, and so may set a new one too."""
+    groups = [group for one in state.get("groups", {}).values() for group in one]
+    rates = {str(group.get("lr")) for group in groups if "initial_lr" not in group}
+    return bool(rates) and rates != set(saved.identity.settings.get("lr", "").split(" and "))
 
 
 def _has(state: Any, name: str) -> bool:
-    """Whether a saved state has a value at the path ``name``, such as "ema.decay"."""
-    for part in name.split("."):
-        if isinstance(state, Mapping) and part in state:
-            state = state[part]
-        elif isinstance(state, list | tuple) and part.isdigit() and int(part) < len(state):
-            state = state[int(part)]
-        else:
-            return False
-    return state is not None
+    """Whether the objects' saved states have a value at the path ``name``, such as "ema.decay"."""
+    owner, _, attribute = name.partition(".")
+    held = state.get(owner)
+    return isinstance(held, Mapping) and held.get(attribute) is not None

@@ -13,17 +13,17 @@ from ftrain.runtime.script.guesses import Rules
 
 # The texts of a description, besides plain values.
 UNKNOWN = "?"  # not compared
-DIGEST = "#"  # begins the text of a long value, of code, or of many modules' unequal values
-ARRAY = "#array "
+DIGEST = "#"  # begins the text of a long value, of a file, or of many layers' unequal values
+_ARRAY = "#array "  # releases up to 0.7.0 have described tensors too
 # The first parts of its names.
 MODEL_CONFIG = "model.config."
 ADAPTER = "adapter."
-CALLBACK = "callback "
-CLASS = "the class "
-CODE = "the code of "
-LOOP = "the loop in "
 SEED = "the seed"
-EVALUATION_DATA = "the evaluation data"
+# The names of inputs, or their first parts.  An option has its own name.
+ARGUMENTS = "the script's arguments"
+SOURCE = "the source file "
+FILE = "the file "
+VARIABLE = "the variable "
 # What a trainer is told to load, which it does only if the run has no state.
 START_WEIGHTS = "the pretrained checkpoint"
 START_STEP = "the step of the trainer's checkpoint to load"
@@ -32,23 +32,23 @@ LOAD_OPTION = "the load option "  # begins a name
 
 _CHARACTERS_MAX = 60  # of a value in a message
 _COMPARED_MAX = 256  # with each other, for a message
+_SMALL_COUNT = 8
 _WHOLE_NUMBERS = re.compile(r"[\d\[\], ]+")
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A setting that is not as it was.  A text is None if that description lacks the name."""
+    """A setting or input that is not as it was.  A text is None if that side lacks the name."""
 
     name: str
     before: str | None
     after: str | None
 
     def __str__(self) -> str:
-        if not (self.before and self.after) and self.name.endswith(f" {self.before or self.after}"):
-            return f"{self.name} is {'new' if self.after else 'gone'}"  # a class or a callback
         before, after = (_shortened(one or "not set") for one in (self.before, self.after))
         if before.startswith(DIGEST) or after.startswith(DIGEST):
-            return f"{self.name} has changed"
+            state = "has changed" if self.in_both else "is new" if self.after else "is gone"
+            return f"{self.name} {state}"
         return f"{self.name} is {after}, and was {before}"
 
     @property
@@ -58,33 +58,15 @@ class Difference:
 
     @property
     def is_code(self) -> bool:
-        """Whether it is an edit of the script's code, or a callback or layer more or less."""
-        is_part = not self.in_both and self.name.startswith((CALLBACK, CLASS))
-        return is_part or self.name.rpartition(": ")[2].startswith((CODE, LOOP))
-
-    @property
-    def is_class(self) -> bool:
-        """Whether both values are classes or functions, whose texts are their bare names."""
-        texts = {self.before or "", self.after or ""}
-        return all(map(str.isidentifier, texts)) and texts.isdisjoint(("None", "True", "False"))
+        """Whether it is an edit of a source file."""
+        return self.name.startswith(SOURCE)
 
     @property
     def changes_meaning(self) -> bool:
         """Whether the saved weights would compute something else, as under another LoRA scale."""
-        if not self.name.startswith((MODEL_CONFIG, ADAPTER)):
-            return self.in_both and bool(Rules.OWN_LORA_SCALE.fullmatch(self.name))
-        field = self.name.removeprefix(MODEL_CONFIG).removeprefix(ADAPTER)
-        # A whole field that one of them lacks is from another version of the library.
-        return (self.in_both or "." in field) and not Rules.TRAINING_FIELD.search(field)
-
-    @property
-    def is_limit(self) -> bool:
-        """Whether it is named like a number of steps or epochs."""
-        return bool(self.numbers and Rules.LIMIT_SETTING.search(self.name))
-
-    def equals_limit(self, before: float | None, after: float | None) -> bool:
-        """Whether it is the limit under any name.  A batch size may be equal by chance."""
-        return self.numbers == (before, after) and not Rules.FOLLOWS_RANKS.search(self.name)
+        layer, _, attribute = self.name.partition(".")
+        is_scale = Rules.LORA_LAYER.fullmatch(layer) and Rules.LORA_SCALE.fullmatch(attribute)
+        return self.name.startswith((MODEL_CONFIG, ADAPTER)) or bool(is_scale)
 
     def follows_limit(self, growth: float) -> bool:
         """Whether it follows from a limit that has grown by this factor, as a schedule's length."""
@@ -120,7 +102,6 @@ class Circumstances:
 
     growth: float = 1.0  # the number of ranks, over the saved one
     restart: bool = False  # of one launch
-    seeded: bool = True  # random arrays repeat
     directories: tuple[str, str] = ("", "")  # the working directories, before and now
 
 
@@ -129,11 +110,9 @@ def differences(
 ) -> list[Difference]:
     """All that the ``circumstances`` don't explain, in the order of the descriptions."""
     found = []
-    # Where a name ends with a dot, nothing is known of that object or its parts.
-    unknown = tuple(name for name in (*before, *after) if name.endswith("."))
     for name in {**after, **before}:
-        texts = before.get(name, "None"), after.get(name, "None")
-        if texts[0] != texts[1] and UNKNOWN not in texts and not f"{name}.".startswith(unknown):
+        old, new = before.get(name, "None"), after.get(name, "None")
+        if old != new and UNKNOWN not in (old, new) and not old.startswith(_ARRAY):
             found.append(Difference(name, before.get(name), after.get(name)))
     return [one for one in found if not _is_explained(one, circumstances)]
 
@@ -159,30 +138,34 @@ def _is_explained(one: Difference, circumstances: Circumstances) -> bool:
     before, after = one.before or "", one.after or ""
     if before.startswith("/") and after.startswith("/"):
         return circumstances.restart or _is_same_path(before, after, circumstances.directories)
+    growth = circumstances.growth
     if one.changes_meaning:
-        return circumstances.growth != 1 and _follows_size(one, circumstances.growth)
-    if circumstances.restart and circumstances.growth != 1:
+        return growth != 1 and bool(Rules.FOLLOWS_RANKS.search(one.name))
+    if circumstances.restart and growth != 1:
         return True  # in an elastic resize, any number may follow the ranks
     if circumstances.restart and (one.numbers is None or Rules.SEED_SETTING.search(one.name)):
         return True  # other values usually describe the process, and a seed may be the time
-    if before.startswith(ARRAY) and after.startswith(ARRAY):
-        return not circumstances.seeded or circumstances.growth != 1
-    if circumstances.growth == 1:
+    is_of_schedule = one.name.startswith(("scheduler.", "warmup_"))
+    return follows_ranks(one, growth) or (is_of_schedule and growth != 1)
+
+
+def follows_ranks(one: Difference, growth: float) -> bool:
+    """Whether it is about the ranks, or was scaled with their number, as a learning rate may be.
+
+    ``growth`` is the number of ranks over the saved one.
+    """
+    if growth == 1:
         return False
-    # With another number of ranks, rank 0 may hold other layers, or have them wrapped.
-    is_of_layers = one.name[:1].isupper() and (one.numbers is None or not (before and after))
-    return is_of_layers or _follows_size(one, circumstances.growth)
-
-
-def _follows_size(one: Difference, growth: float) -> bool:
-    """Whether it is about the ranks, or was scaled with their number, as a learning rate may be."""
     if Rules.FOLLOWS_RANKS.search(one.name):
         return True
-    if one.numbers is None or one.changes_meaning:
+    if one.numbers is None or Rules.SEED_SETTING.search(one.name):
         return False
     before, after = one.numbers
-    rounding = max(growth, 1) if before.is_integer() and after.is_integer() and before > 8 else 0
+    is_whole = before.is_integer() and after.is_integer()
+    if is_whole and before <= _SMALL_COUNT:  # a fold or a number of layers doubles by chance
+        return bool(Rules.FOLLOWS_LIMIT.search(one.name))
     scaled = (before * growth**power for power in (1, -1, 0.5))
+    rounding = max(growth, 1) * is_whole
     return any(math.isclose(after, value, rel_tol=1e-6, abs_tol=rounding) for value in scaled)
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
 
-from ftrain.runtime.extensions.experiment.differences import CALLBACK, Difference, distinct
+from ftrain.runtime.extensions.experiment.differences import Difference, distinct
+from ftrain.runtime.extensions.experiment.new_runs import RunEnd
 from ftrain.runtime.extensions.experiment.records import Identity, OwnCheckpoint, Record
 
 _NAMES_SHOWN = 2
@@ -15,6 +16,7 @@ class Origin(Enum):
     """Where the script has got weights that differ from the saved run's initial ones."""
 
     LOADED = auto()
+    OWN = auto()  # from a checkpoint that the run itself has saved
     RANDOM = auto()  # the first launch loaded them, and this one has left that out
     UNKNOWN = auto()
 
@@ -66,37 +68,40 @@ class Limit(Enum):
 class Changes:
     """How a launch differs from a saved run.  A text is empty if that part does not."""
 
-    folder: Folder = Folder.SAME
-    limit: Limit = Limit.SAME
-    values: tuple[Difference, ...] = ()  # the settings that a user chooses
-    ignored: tuple[Difference, ...] = ()  # those of them that the saved state would replace
-    loads: tuple[Difference, ...] = ()  # those that the trainer's own load would act on
-    drift: tuple[Difference, ...] = ()  # code, fields that only one side has, generated seeds
+    # The inputs.
+    arguments: tuple[Difference, ...] = ()
+    edits: tuple[Difference, ...] = ()  # source files, configuration files and variables
     frozen: OtherWeights = field(default_factory=OtherWeights)
     trainable: OtherWeights = field(default_factory=OtherWeights)
-    new_seed: bool = False  # so that random weights differ anyway
-    new_schedule: bool = False  # a schedule follows the limit, which differs
-
-    loop: str = ""  # a variable of the loops around a trainer
-    trainer: str = ""
-    layers: str = ""  # one class in the model stands in the place of another
-    model: str = ""  # its parameters
     data: str = ""  # by a few samples
     content: str = ""  # of the data, if those are the same
-    output: str = ""  # describes ``folder``
+    uncompared: str = ""  # what may differ without being seen
+
+    # What the set-up has made of them, or of something that ftrain does not see.
+    values: tuple[Difference, ...] = ()  # settings
+    ignored: tuple[Difference, ...] = ()  # those of them that the saved state would replace
+    loads: tuple[Difference, ...] = ()  # those that the trainer's own load would act on
+    new_seed: bool = False  # so that random weights differ anyway
+    limit: Limit = Limit.SAME
     limits: Difference | None = None  # describes ``limit``
+    new_schedule: bool = False  # a schedule follows the limit, which differs
+    loop: str = ""  # a variable of the loops around a trainer
+    trainer: str = ""
+    model: str = ""  # its parameters
     libraries: str = ""
+
+    # The output.
+    folder: Folder = Folder.SAME
+    output: str = ""  # describes ``folder``
     gone: str = ""  # output of a finished trainer
+    overwrites: bool = False  # the launch's output folder has the run's results
     gone_back: str = ""  # the trainer's own checkpoint is an earlier one than it was
     is_set_back: bool = False  # and surely on purpose
-    uncompared: str = ""  # what may differ without being seen
 
     @property
     def meaning(self) -> tuple[Difference, ...]:
         """The settings under which the saved weights would compute something else."""
-        # A library's upgrade may move a field.
-        found = self.values if self.libraries else (*self.values, *self.drift)
-        return tuple(one for one in found if one.changes_meaning)
+        return tuple(one for one in self.values if one.changes_meaning)
 
     def texts(self) -> list[str]:
         """Descriptions of the changes, the most telling ones first."""
@@ -110,10 +115,9 @@ class Changes:
             and f"the initial weights {self.trainable} are other ones"
         )
         found = (
-            self.gone_back,
-            *(self.loop, self.trainer, self.layers, self.model, *distinct(values), self.limits),
-            *(frozen, trainable, self.data, self.content, self.output, self.gone),
-            *(self.libraries, *distinct(sorted(self.drift, key=lambda one: not one.is_code))),
+            *(*self.arguments, self.gone_back, self.loop, self.trainer, self.model),
+            *(*distinct(values), self.limits, frozen, trainable, self.data, self.content),
+            *(self.output, self.gone, *self.edits, self.libraries),
         )
         return [str(one) for one in found if one]
 
@@ -129,12 +133,12 @@ class Situation:
 
     # How the record relates to this launch.
     restart: bool = False  # it is of this launch, so that nobody has edited the experiment
-    same_command: bool | None = None  # the script's arguments; None: it does not have them
     is_begun: bool = False  # by this command with --new, and neither finished nor stopped by hand
     is_newest: bool = False  # no other run or trainer has trained since
-    script_ended: bool = False  # the newest launch that has trained has exited with code 0
+    end: RunEnd = RunEnd.UNKNOWN  # of the newest launch that has trained it
+    script_goes_on: bool = False  # that launch was ended before its script, or its last trainer
+    other_seed: bool = False  # the launcher has seeded its script otherwise than this start
     retrained: bool = False  # an earlier trainer has just trained, and may have made the weights
-    has_output: bool = True  # it is a trainer's, or a Session's whose loop has saved weights
     own_step: int = 0  # of its saved state
     loads_output: bool = False  # the trainer is told to resume from that run's output folder
     steps_left: int | None = None  # under this launch's limit; negative if it is beyond that
@@ -165,6 +169,16 @@ class Facts:
 
     @property
     def finished(self) -> bool:
+        """Whether the run has come to its end, and its script too."""
+        record, situation = self.record, self.situation
+        # The same inputs may ask for more steps, as in a function that is called again.
+        is_extended = self.changes.limit is Limit.HIGHER and not self.other_inputs
+        # A Session's loop may have been left for good, or only for a pause.
+        has_ended = record.ended or (record.returned and situation.trains is False)
+        return has_ended and not (is_extended or situation.script_goes_on)
+
+    @property
+    def has_no_step(self) -> bool:
         """Whether this launch would train no step, and only get the run's result."""
         limit, situation = self.changes.limit, self.situation
         if situation.trains is None:
@@ -172,6 +186,11 @@ class Facts:
         # A Session's end may follow from its data, or from its loop's own conditions.
         is_cut_short = limit is Limit.LOWER and not self.record.ended
         return not (situation.trains or is_cut_short or limit is Limit.ZERO)
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether as many trainers came before the run in its program as before this one."""
+        return self.record.identity.position == self.now.position
 
     @property
     def of_other_trainer(self) -> bool:
@@ -182,18 +201,18 @@ class Facts:
         if changes.loop:
             # A program that numbers only its remaining folds changes one variable and nothing else.
             # Without a launcher, a script's own loop may continue a paused run.
-            is_alone = len(changes.texts()) - bool(changes.limits) == 1
+            is_alone = len(changes.texts()) - bool(changes.limits) - len(changes.edits) == 1
             goes_on = (shares_loop and not record.returned) or not situation.seeded
             return record.ended or not (is_alone and goes_on)
         is_unlike = changes.folder is Folder.OTHER or bool(changes.trainer or changes.model)
         is_unlike |= bool(changes.data or (situation.restart and changes.values))
-        if saved.position != now.position and not shares_loop:
+        if not (self.is_in_place or shares_loop):
             return is_unlike
         # The program may skip the trainers that have returned.
         if situation.restart and record.ended:
             return is_unlike or self.other_limit or self.loaded_weights
-        is_next = changes.trainer or (changes.folder is Folder.OTHER and self.other_settings)
-        is_requeued = situation.seeded and situation.same_command and not situation.script_ended
+        is_next = changes.trainer or changes.folder is Folder.OTHER
+        is_requeued = situation.seeded and situation.script_goes_on and not changes.arguments
         may_skip = situation.restart or is_requeued
         return bool((record.returned or record.ended) and saved.trainer and is_next and may_skip)
 
@@ -211,25 +230,33 @@ class Facts:
         return self.situation.run == "new" and not self.situation.restart
 
     @property
+    def is_retry_of_new(self) -> bool:
+        """Whether ``--new`` has only stayed in the job script that has begun this run."""
+        changes = self.changes
+        has_failed = self.situation.end is RunEnd.FAILED  # so an edit is probably its fix
+        is_edited = any(has_failed or not one.is_code for one in changes.edits)
+        is_other = changes.arguments or self.other_values or changes.limit is Limit.LOWER
+        return self.situation.is_begun and not (is_edited or is_other)
+
+    @property
+    def is_named(self) -> bool:
+        """Whether ``launch.run`` has the run's number."""
+        return self.situation.run == str(self.record.number)
+
+    @property
     def asks_to_continue(self) -> bool:
         """Whether the user wants this run, whatever differs."""
         situation = self.situation
-        is_named = situation.run == str(self.record.number) and situation.overrides
         is_unchecked = not (situation.checks or self.now.trainer)
-        return situation.run == "continue" or is_named or is_unchecked
+        is_forced = self.is_named and situation.overrides
+        return situation.run == "continue" or is_forced or is_unchecked
 
     @property
     def is_excused(self) -> bool:
-        """Whether a difference is no reason to leave the run."""
-        return self.asks_to_continue or self.situation.restart or self.situation.joining
-
-    @property
-    def is_branch(self) -> bool:
-        """Whether ``override_hyperparameters`` is set, and only settings and the limit differ."""
-        changes = self.changes
-        others = changes.trainer, changes.model, changes.data, changes.content, changes.meaning
-        is_other = any(others) or changes.new_seed or self.loaded_weights or self.unknown_weights
-        return self.situation.overrides and not is_other
+        """Whether a difference is no reason to leave the run.  A limit of 0 only evaluates."""
+        situation = self.situation
+        is_unattended = situation.restart or situation.joining
+        return self.asks_to_continue or is_unattended or self.changes.limit is Limit.ZERO
 
     # ---- what differs
 
@@ -251,65 +278,51 @@ class Facts:
         return repeats and (changes.frozen.unknown or changes.trainable.unknown)
 
     @property
-    def other_class(self) -> bool:
-        """Whether the model, the loss, the trainer or one of their parts is of another class."""
-        changes = self.changes
-        return bool(changes.trainer or changes.layers) or any(v.is_class for v in changes.values)
-
-    @property
     def other_values(self) -> bool:
-        """Whether a setting, a class or the model's shape differs."""
-        return bool(self.changes.values or self.changes.model) or self.other_class
-
-    @property
-    def other_settings(self) -> bool:
-        """Whether anything differs that a user chooses for an experiment, apart from the limit."""
+        """Whether a setting, the trainer's class or the model's shape differs."""
         changes = self.changes
-        # Content may hold something of the job, and that must not end a chain of jobs.
-        content = changes.content and changes.folder is Folder.OTHER
-        return self.other_values or self.loaded_weights or bool(changes.data or content)
+        return bool(changes.values or changes.trainer or changes.model)
 
     @property
-    def is_another_experiment(self) -> bool:
-        """Whether the output folder differs, and the settings or the limit do too."""
-        folder, limit = self.changes.folder, self.changes.limit
-        if folder is Folder.JOB:
-            return self.other_settings or limit is Limit.LOWER
-        return folder is Folder.OTHER and (self.other_settings or self.other_limit)
+    def other_content(self) -> bool:
+        """Whether the data or the loaded weights differ."""
+        return bool(self.changes.data or self.changes.content) or self.loaded_weights
 
     @property
-    def has_drifted(self) -> bool:
-        """Whether something differs that changes by itself or in passing."""
-        changes = self.changes
-        return bool(changes.drift or changes.libraries) or changes.folder is not Folder.SAME
+    def other_inputs(self) -> bool:
+        """Whether anything that went into the launch differs."""
+        return bool(self.changes.arguments or self.changes.edits) or self.other_content
 
     @property
     def other_result(self) -> bool:
-        """Whether training from step 0 might not give the finished run's result."""
-        changes = self.changes
-        is_edited = self.other_settings or self.other_limit or self.unknown_weights
-        return is_edited or bool(changes.drift or changes.content)
+        """Whether training from step 0 might not give the run's result."""
+        return self.other_inputs or self.other_values or self.other_limit or self.unknown_weights
 
     @property
-    def lacks_output(self) -> bool:
-        """Whether this launch's output folder lacks the files that a finished run has saved."""
-        changes, situation = self.changes, self.situation
-        # A requeued program goes on with the results of the trainers that it has finished.
-        is_new_job = changes.folder is Folder.JOB and (
-            situation.script_ended or not situation.seeded
-        )
-        is_elsewhere = changes.folder is Folder.OTHER or is_new_job
-        return bool(changes.gone) or (situation.has_output and is_elsewhere and self.finished)
+    def has_same_inputs(self) -> bool:
+        """Whether nothing shows that the launch is another experiment.
+
+        A setting or a limit may come from where ftrain does not look, such as a sweep's server.
+        """
+        changes = self.changes
+        # Random weights may differ in their last bits on another machine, which stops no job.
+        is_doubtful = self.finished and self.unknown_weights
+        is_other = self.other_inputs or self.other_values or changes.limit is Limit.LOWER
+        return changes.folder is not Folder.OTHER and not (is_other or is_doubtful)
 
     @property
-    def is_edited_after_end(self) -> bool:
-        """Whether a trainer that had finished gets a higher limit, and other settings or code."""
+    def may_differ_by_seed(self) -> bool:
+        """Whether a start with the run's own seed might have the same inputs."""
         changes = self.changes
-        edits = (*changes.values, *(one for one in changes.drift if one.is_code))
-        # A higher limit may come with other callbacks, such as one for early stopping.
-        is_edited = any(not one.name.startswith(CALLBACK) for one in edits) or self.other_class
-        is_allowed = self.situation.overrides and not changes.meaning
-        return self.record.ended and bool(self.now.trainer) and is_edited and not is_allowed
+        is_typed = changes.arguments or changes.folder is Folder.OTHER
+        return self.situation.other_seed and not (is_typed or (changes.edits and self.finished))
+
+    @property
+    def may_be_requeued(self) -> bool:
+        """Whether nobody may have been there to change the launch, or to answer a question."""
+        return not self.changes.arguments and self.situation.end is not RunEnd.BY_HAND
+
+    # ---- objections
 
     @property
     def other_meaning(self) -> bool:
@@ -320,18 +333,17 @@ class Facts:
     def asks_for_load(self) -> bool:
         """Whether the trainer's own load may be meant to give other state than the run's."""
         changes, situation = self.changes, self.situation
-        is_named = situation.run == str(self.record.number)
-        is_waived = is_named and (situation.overrides or bool(situation.same_command))
+        is_waived = self.is_named and (situation.overrides or not changes.arguments)
         if is_waived or situation.restart or situation.joining:
             return False
         # An unchanged command may be a requeue that has found a stale copy of the trainer's folder.
-        is_doubtful = bool(changes.gone_back) and situation.same_command is False
+        is_doubtful = bool(changes.gone_back and changes.arguments)
         return bool(changes.loads) or changes.is_set_back or is_doubtful
 
     @property
     def follows_load(self) -> bool:
         """Whether that load is to happen: it is surely meant, or nobody may be there to ask."""
-        return self.asks_for_load and bool(self.changes.is_set_back or self.situation.same_command)
+        return self.asks_for_load and (self.changes.is_set_back or not self.changes.arguments)
 
     @property
     def is_beyond_limit(self) -> bool:
@@ -339,23 +351,20 @@ class Facts:
         changes, left = self.changes, self.situation.steps_left
         if changes.limit is not Limit.LOWER or left is None:
             return False
-        return left < 0 or (left == 0 and (self.other_settings or changes.new_schedule))
+        is_edited = self.other_values or self.other_content or changes.new_schedule
+        return left < 0 or (left == 0 and is_edited)
 
     @property
     def has_no_step_for_edit(self) -> bool:
         """Whether other settings or data would reach no step, nor one of a later trainer."""
-        changes, situation = self.changes, self.situation
-        is_alone = situation.is_newest and not (self.now.position or self.now.loop)
-        is_edited = self.other_settings or bool(changes.content)
-        is_over = self.finished or self.is_beyond_limit
-        return is_alone and is_edited and is_over and changes.limit is not Limit.ZERO
+        is_alone = self.situation.is_newest and not (self.now.position or self.now.loop)
+        is_edited = self.other_values or self.other_content
+        is_over = self.has_no_step or self.is_beyond_limit
+        return is_alone and is_edited and is_over and self.changes.limit is not Limit.ZERO
 
     @property
-    def is_unclear(self) -> bool:
-        """Whether another folder comes with a difference that may or may not be the user's."""
-        changes = self.changes
-        if changes.folder < Folder.JOB:
-            return False
-        if self.situation.restart:
-            return bool(changes.data or changes.trainer) or changes.trainable.loaded
-        return self.unknown_weights and not self.asks_to_continue
+    def continues_without_a_step(self) -> bool:
+        """Whether the launch has ``--continue``, and no step is left for its settings or data."""
+        situation = self.situation
+        is_chosen = situation.checks and not (situation.restart or situation.joining)
+        return situation.run == "continue" and is_chosen and self.has_no_step_for_edit

@@ -12,13 +12,13 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.unchecked import unchecked_note
 from ftrain.runtime.extensions.experiment.facts import Facts, Limit, OtherWeights
 from ftrain.runtime.extensions.experiment.records import Record
-from ftrain.runtime.extensions.experiment.rules import LACKS_OUTPUT, UNCLEAR
+from ftrain.runtime.extensions.experiment.rules import UNCLEAR
 from ftrain.runtime.extensions.experiment.wording import although, what_differs, worth_naming
 
 COMPLETE = "that training is complete, so it would only return that result"
-_ELSEWHERE = "it has another output folder than {run}, which has finished"
 _UNCHECKED = f"launch.disabled_features=[{FINGERPRINTS.key}]"
 _FROM_START = "start a new run from step 0"
+_GO_ON = "continue that run with this launch's values"
 _OVERRIDE = "checkpoint.override_hyperparameters=true"
 _KEYS = {"--new": "launch.run=new", "--continue": "launch.run=continue"}
 
@@ -80,7 +80,8 @@ def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: 
         go_on += _how_to(environment, "get that run's state all the same", *named)
     else:
         options = ("--continue",) if newest else named
-        go_on = _how_to(environment, "continue that run with this launch's values", *options)
+        aim = "get that run's result" if facts.has_no_step else _GO_ON
+        go_on = _how_to(environment, aim, *options)
     # The launcher has named the run directory already.
     where = "" if environment.monitor else f" in {environment.run_dir}"
     differs = f"\n  It differs from {record.name}{where}: {what_differs(facts)}"
@@ -103,7 +104,7 @@ def with_new_run(environment: RankEnvironment, text: str, purpose: str = _FROM_S
 
 def cannot_leave(facts: Facts) -> str:
     """The reason for a refusal, in a job that can't start the script again for another run."""
-    if facts.finished:
+    if facts.has_no_step:
         return COMPLETE
     return UNCLEAR
 
@@ -134,8 +135,6 @@ def starts(record: Record, why: str, *, from_checkpoint: bool) -> str:
 
 def why_new(facts: Facts, reason: str) -> str:
     """The ``reason`` of the rule that starts a new run, with the differences that it is about."""
-    if reason == LACKS_OUTPUT and not facts.changes.gone:
-        reason = _ELSEWHERE
     text = reason.replace("{run}", facts.record.name)
     differs = "" if facts.asks_new else what_differs(facts)
     return f"{text}: {differs}" if differs else text

@@ -1,11 +1,12 @@
-"""Which runs a launch with ``--new`` still continues.  Importing this loads no torch.
+"""How a run's newest launch has ended, and which runs a launch with ``--new`` still continues.
 
-A run that was begun with ``--new`` has a random *token* in the records of all its trainers.  A file
-of that name in the checkpoint directory says how the run's newest launch has ended.
+A run has a random *token* in the records of all its trainers.  A file of that name in the
+checkpoint directory has the end.  Importing this loads no torch.
 """
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -24,6 +25,7 @@ class RunEnd(StrEnum):
     UNKNOWN = ""  # there is no file, as on a new machine that has downloaded the checkpoint
     NOT_YET = "not yet"
     SCRIPT_ENDED = "script ended"  # with exit code 0
+    FAILED = "failed"  # the launcher has given it up
     BY_HAND = "stopped by hand"
 
 
@@ -37,7 +39,7 @@ def open_token(records: Sequence[Record], command: Collection[str], directory: P
         return ""
     newest = begun[-1]
     end = read_end(directory, newest.token)
-    is_finished = newest.ended and end is not RunEnd.NOT_YET
+    is_finished = newest.ended and end not in (RunEnd.NOT_YET, RunEnd.FAILED)
     return "" if is_finished or end is RunEnd.BY_HAND else newest.token
 
 
@@ -66,6 +68,14 @@ def read_end(directory: Path, token: str) -> RunEnd:
         return RunEnd.UNKNOWN
 
 
+def ended_s(directory: Path, token: str) -> float:
+    """The Unix time at which that launch has ended; infinite if it is not known."""
+    with suppress(OSError):
+        if read_end(directory, token) not in (RunEnd.UNKNOWN, RunEnd.NOT_YET):
+            return _path(directory, token).stat().st_mtime
+    return math.inf
+
+
 def write_end(directory: Path, token: str, end: RunEnd) -> None:
     """Record it, if the run has a ``token``.  A failed checkpoint reports a full disk."""
     if not token:
@@ -76,17 +86,20 @@ def write_end(directory: Path, token: str, end: RunEnd) -> None:
         write_atomically(path, end.encode(), path.with_suffix(f".{os.urandom(4).hex()}"))
 
 
-def stopped_by_hand(directory: Path, launch: str, command: Collection[str]) -> None:
-    """The user has stopped this ``launch``, perhaps before its ranks had chosen a run."""
+def record_end(directory: Path, launch: str, command: Collection[str], end: RunEnd) -> None:
+    """This ``launch`` has failed or was stopped by hand, perhaps before its ranks chose a run."""
     for record in read_trainers(directory):
-        if record.launch == launch or is_same_command(record.begun_by, command):
-            write_end(directory, record.token, RunEnd.BY_HAND)
+        is_ours = record.launch == launch or is_same_command(record.begun_by, command)
+        # A launch that fails before it trains leaves the end of an earlier one as it is.
+        is_open = end is RunEnd.BY_HAND or read_end(directory, record.token) is RunEnd.NOT_YET
+        if is_ours and is_open:
+            write_end(directory, record.token, end)
 
 
 def is_stopped_by_hand(directory: Path) -> bool:
     """Whether ``--new`` would leave the newest run, although it has begun that."""
     newest = read_trainers(directory)[-1:]
-    return any(one.token and read_end(directory, one.token) is RunEnd.BY_HAND for one in newest)
+    return any(one.begun_by and read_end(directory, one.token) is RunEnd.BY_HAND for one in newest)
 
 
 def _path(directory: Path, token: str) -> Path:

@@ -17,9 +17,8 @@ from ftrain.comms.protocol.messages import Park, RestoreLevel, VersionId
 from ftrain.comms.protocol.phases import Phase
 from ftrain.recovery.injection.faults import fix_fault_offset
 from ftrain.runtime.base.attempts import is_later_launch
-from ftrain.runtime.base.patching.catalog import FINGERPRINTS
-from ftrain.runtime.base.patching.switches import guarded
 from ftrain.runtime.extensions.experiment.choice import Source
+from ftrain.runtime.extensions.experiment.inputs import LaunchInputs
 from ftrain.runtime.extensions.experiment.new_runs import RunEnd, read_end, write_end
 from ftrain.runtime.extensions.experiment.outputs import (
     Output,
@@ -27,12 +26,13 @@ from ftrain.runtime.extensions.experiment.outputs import (
     forget_output,
     record_loop_output,
     record_output,
+    record_written,
     weights_saved_in,
 )
 from ftrain.runtime.extensions.experiment.ownership import Experiment
 from ftrain.runtime.extensions.experiment.program import PROGRAM, TrainerCall
+from ftrain.runtime.extensions.experiment.reads import READS, digest_file
 from ftrain.runtime.extensions.experiment.records import Record, read_trainers, write_trainers
-from ftrain.runtime.extensions.experiment.set_up import describe_models
 from ftrain.runtime.extensions.experiment.weights import thinned
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
 from ftrain.runtime.step.backends.snapshots import SnapshotBackend
@@ -65,6 +65,7 @@ class ExperimentObserver(StepObserver):
             PROGRAM.generation = self._generation
         if not self._is_first:
             self._mute("step_began", "before_optimizer")
+            READS.end_set_up()
             return
         if choice.preliminary:  # the script may never enter its loop
             PROGRAM.at_end(partial(_leave_unconfirmed, weakref.ref(experiment)))
@@ -76,6 +77,16 @@ class ExperimentObserver(StepObserver):
             is_alone = self._generation.environment.context is None
             alone = backend if is_alone and isinstance(backend, StandaloneBackend) else None
             PROGRAM.at_end(partial(_record_script_end, directory, token, alone))
+        if self._writes and not choice.doubtful:
+            self._follow_writes()
+
+    def _follow_writes(self) -> None:
+        """Keep a list of the files that the script writes, which a later launch may read."""
+        inputs, directory = self._experiment.comparison.inputs, self._experiment.claimed_directory()
+        if inputs is not None:
+            READS.on_write = partial(_record_writes, directory, inputs, has_ended=False)
+            READS.on_write()
+            PROGRAM.at_end(partial(_record_writes, directory, inputs, has_ended=True))
 
     def _take_over(self) -> None:
         """A trainer, or a Session that starts a new run, is about to train."""
@@ -114,6 +125,7 @@ class ExperimentObserver(StepObserver):
         self._mute("step_began")
         experiment = self._experiment
         is_continued = experiment.confirm(trains=True)
+        READS.end_set_up()
         if self._run.dataset.has_changed:
             experiment.record_other_data()
         if not is_continued:
@@ -168,6 +180,8 @@ class ExperimentObserver(StepObserver):
     def close(self) -> None:
         """Leave what the next trainer needs."""
         experiment, history, step = self._experiment, self._history, self._run.step
+        if self._finished:
+            READS.begin_set_up()  # of the program's next trainer
         if self._first_step < 0 or experiment.call is None:
             experiment.leave_unconfirmed()
             return
@@ -189,11 +203,8 @@ class ExperimentObserver(StepObserver):
         self._write(replace(record, last_step=step) if record.ended else record)
 
     def _note_results(self, call: TrainerCall) -> None:
-        """Note what the trainer has written to its model's attributes and to its output folder."""
+        """Note what the trainer has written to its output folder."""
         experiment, record = self._experiment, self._experiment.record
-        before = record.identity.configuration
-        after = guarded(FINGERPRINTS)(describe_models)(self._run) if before else None
-        self._history.written |= {k for k, text in (after or {}).items() if before.get(k) != text}
         folder = experiment.choice and experiment.choice.folder
         folder = "" if call.rewrites_output else folder or call.folder() or call.output
         in_fleet = self._generation.environment.config.fleet.coordinator  # one group has the files
@@ -308,6 +319,16 @@ class ExperimentObserver(StepObserver):
 def _leave_unconfirmed(reference: weakref.ref[Experiment]) -> None:
     if (experiment := reference()) is not None:
         experiment.leave_unconfirmed()
+
+
+def _record_writes(directory: Path, inputs: LaunchInputs, *, has_ended: bool) -> None:
+    """Once the script has ended, the files' digests tell its writes from the user's later edits."""
+    if has_ended:
+        READS.on_write = None
+    files = {
+        name: digest_file(path) if has_ended else None for name, path in inputs.written().items()
+    }
+    record_written(directory, {name: one.text if one else "" for name, one in files.items()})
 
 
 def _record_return(directory: Path, number: int) -> None:

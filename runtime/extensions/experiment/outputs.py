@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -71,6 +71,8 @@ class Outputs(msgspec.Struct):
     trainers: dict[int, Output] = {}  # by their numbers
     script_ended: bool = False  # with exit code 0, and no trainer has trained since
     training: set[int] = set()  # the newest trainer, if it follows another and has not finished
+    # By name, the digests of the configuration files as the script has left them; "": not known.
+    written: dict[str, str] = {}
 
     @staticmethod
     def read(directory: str | os.PathLike[str]) -> Outputs:
@@ -114,6 +116,36 @@ def weights_saved_in(folder: str, began_s: float) -> list[str]:
     return sorted(filter(str.isprintable, found))[:_ENTRIES_MAX]
 
 
+def has_results(path: str, since_s: float, until_s: float) -> bool:
+    """Whether an output folder has files from between these times that a new run may overwrite.
+
+    Lightning's ``version_N`` folders are deeper than this looks, and a new run gets another one.
+    """
+    root = Path(path)
+    is_shared = Path.cwd().is_relative_to(root)  # with the script and the user's files
+
+    def is_result(file: Path) -> bool:
+        is_beside = root in (file, file.parent) and not is_shared
+        is_named = is_beside and not Rules.NO_RESULT_FILE.fullmatch(file.name)
+        if not (is_named or file.suffix in Rules.WEIGHTS_SUFFIXES) or not file.is_file():
+            return False
+        return since_s - CLOCK_SKEW_S < file.stat().st_mtime < until_s
+
+    patterns = ("*",) if is_shared else ("*", "*/*", "*/*/*")
+    with suppress(OSError):
+        files = (file for one in patterns for file in islice(root.glob(one), 16 * _ENTRIES_MAX))
+        return is_result(root) or any(map(is_result, files))
+    return False
+
+
+def record_written(directory: Path, digests: Mapping[str, str]) -> None:
+    """The script has written these configuration files, which are therefore no edits."""
+    outputs = Outputs.read(directory) if digests else None
+    if outputs is not None and not digests.items() <= outputs.written.items():
+        outputs.written |= digests
+        outputs.write(directory)
+
+
 def record_loop_output(
     directory: Path, number: int, folder: str, names: Iterable[str], *, script_ended: bool
 ) -> None:
@@ -129,7 +161,7 @@ def record_loop_output(
 def forget_output(directory: Path, number: int) -> None:
     """This trainer trains now."""
     outputs = Outputs.read(directory)
-    if outputs != Outputs():
+    if outputs != Outputs(written=outputs.written):
         outputs.trainers.pop(number, None)
         outputs.script_ended, outputs.training = False, {number}
         outputs.write(directory)

@@ -52,11 +52,13 @@ from ftrain.runtime.extensions.experiment.choice import (
 )
 from ftrain.runtime.extensions.experiment.comparison import Comparison
 from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Limit, Situation
+from ftrain.runtime.extensions.experiment.inputs import OtherInputs, other_arguments
 from ftrain.runtime.extensions.experiment.new_values import NewValues
 from ftrain.runtime.extensions.experiment.program import PROGRAM, History, TrainerCall
 from ftrain.runtime.extensions.experiment.records import (
     OTHER_DATA,
     Identity,
+    Inputs,
     OwnCheckpoint,
     PastChange,
     Record,
@@ -65,9 +67,11 @@ from ftrain.runtime.extensions.experiment.rules import (
     FINISHED_OTHERWISE,
     IGNORED,
     OTHER,
+    OTHER_LOAD,
     OTHER_MEANING,
 )
 from ftrain.runtime.extensions.experiment.script_values import add_script_values
+from ftrain.runtime.extensions.experiment.settings import text_of
 from ftrain.runtime.state.loading.barrier import Point, RestoreBarrier
 from ftrain.runtime.state.loading.owner import Owner, ReadSaved
 from ftrain.runtime.state.loading.progress import RestoreProgress
@@ -87,7 +91,7 @@ class Experiment(Owner):
 
     Args:
         call: the trainer that created the Session, if any.
-        arguments: those of the script's own Session that reach the training.
+        seed: the argument of the script's own Session.
     """
 
     def __init__(
@@ -96,7 +100,7 @@ class Experiment(Owner):
         environment: RankEnvironment,
         directory: str,
         call: TrainerCall | None,
-        arguments: Mapping[str, Any] | None = None,
+        seed: int | None = None,
     ) -> None:
         self.environment = environment
         self.directory = directory
@@ -106,11 +110,12 @@ class Experiment(Owner):
         self.is_trainer = call is not None
         self.reads_plan = not (history.has_trained and environment.context is not None)
         self._run = run
-        own_call = TrainerCall(parts={"Session": arguments}, overrides=run.training.overrides)
+        own_call = TrainerCall(overrides=run.training.overrides)
+        own_call.configuration = {"Session.seed": text_of(seed) or "None"}
         self._described = call or own_call
         add_script_values(self._described, run, environment)
         run.sizes.change(epoch_steps=self._described.epoch_steps)
-        self.comparison = Comparison(run, environment, self._described, history)
+        self.comparison = Comparison(run, environment, directory, self._described, history)
         self.new_values = NewValues(run.training)
 
         # The records.
@@ -133,6 +138,7 @@ class Experiment(Owner):
         # The choice, and what is left to do about it.
         self.choice: Choice | None = None
         self._is_open = False
+        self._has_loop = False
         self._has_reopened = False  # by a recovery in place
         self._is_spare = context is not None and context.formation.standby
         self._chooser: Chooser | None = None  # on the rank that has chosen
@@ -155,7 +161,7 @@ class Experiment(Owner):
         if self._own is None or not self.is_preliminary:
             return False
         facts = self.comparison.facts(self._own.number)
-        is_edited = any(one.name.startswith("optimizer.") for one in facts.changes.ignored)
+        is_edited = any(one.name.startswith("optimizer.") for one in facts.changes.values)
         return is_edited and not (facts.is_excused or facts.other_limit)
 
     def continues(self) -> bool:
@@ -172,7 +178,8 @@ class Experiment(Owner):
 
     def edited_numbers(self) -> list[tuple[float, float]]:
         """See :meth:`Owner.edited_numbers`."""
-        edits = self.comparison.facts(self._own.number).changes.values if self._own else ()
+        changes = self.comparison.facts(self._own.number).changes if self._own else Changes()
+        edits = *changes.arguments, *changes.edits, *changes.values
         return [one.numbers for one in edits if one.numbers]
 
     @property
@@ -232,6 +239,9 @@ class Experiment(Owner):
 
     def state(self, step: int) -> bytes:
         """See :meth:`Owner.state`."""
+        inputs = self.record.identity.inputs
+        if inputs is not None and (sources := self.comparison.later_sources()):
+            self._store_inputs(replace(inputs, sources={**sources, **inputs.sources}))
         if self._run.finished_at(step) and step > self._first_step:  # the limit may yet be raised
             return records.encode([*self.earlier, replace(self.record, ended=True)])
         record = self.record
@@ -240,6 +250,9 @@ class Experiment(Owner):
         if self._encoded is None or self._encoded[0] is not record:
             self._encoded = record, records.encode([*self.earlier, record])
         return self._encoded[1]
+
+    def _store_inputs(self, inputs: Inputs | None) -> None:
+        self.record = replace(self.record, identity=replace(self.record.identity, inputs=inputs))
 
     # ---- the restore
 
@@ -254,8 +267,8 @@ class Experiment(Owner):
                 raise StateError(f"the state to restore is of {saved[-1].name}: launch again")
             self._follow_size(small, saved)
             return True
-        self.comparison.see_objects(small["state"].get("objects", {}))
         own = saved[-1] if saved else record_of_release(small, self.comparison.now, self._run)
+        self.comparison.see_state(small["state"], own)
         if self.choice is None or self.choice.source is not Source.CHECKPOINT:
             if self.reads_plan:
                 known = self.history.records if self.history.step == small["step"] else []
@@ -335,7 +348,7 @@ class Experiment(Owner):
         if self._is_open or choice is None or own is None or self._situation(own).restart:
             return error
         if choice.why_new and choice.next_number:
-            self._start_again(StartRequest(choice.next_number, choice.why_new))
+            self._start_again(StartRequest(choice.next_number, choice.why_new, choice.new_seed))
         if type(error) is StateError:
             return LaunchRefusedError(messages.does_not_fit(self.environment, error))
         if not isinstance(error, LaunchRefusedError | RestoreLimitError):
@@ -359,6 +372,8 @@ class Experiment(Owner):
         self._is_open = True
         self.reads_plan = True
         self.record = self._begun() if own is None else self._continued(own)
+        self.record = replace(self.record, token=self.record.token or self._new_token())
+        history.token = self.record.token
         if choice.source is Source.NEWEST:
             self.earlier = self._saved[:-1]
             offset = self.record.offset
@@ -400,14 +415,15 @@ class Experiment(Owner):
     def _begun(self) -> Record:
         """The record of a run that starts now."""
         identity = self.comparison.described(None, Situation())
-        record = replace(self.record, identity=identity, began_s=time.time())
-        if self.environment.config.launch.run != "new":
-            return record
-        history = self.history
-        history.token = (
-            history.token or (self._chooser and self._chooser.token()) or secrets.token_hex(8)
-        )
-        return replace(record, token=history.token, begun_by=record.command.digests)
+        identity = replace(identity, inputs=self.comparison.inputs_to_store(None))
+        is_new = self.environment.config.launch.run == "new"
+        begun_by = self.record.command.digests if is_new else ()
+        return replace(self.record, identity=identity, began_s=time.time(), begun_by=begun_by)
+
+    def _new_token(self) -> str:
+        """A program's trainers share one, so that they are finished or unfinished together."""
+        of_program = self.history.token or (self._chooser and self._chooser.token())
+        return of_program or secrets.token_hex(8)
 
     def _continued(self, own: Record) -> Record:
         """``own`` updated for this launch.  The weights stay those that training began with."""
@@ -421,12 +437,14 @@ class Experiment(Owner):
             accepted = tuple(dict.fromkeys((weights.digest, *accepted)))[:_ACCEPTED_MAX]
         now = self.comparison.described(own, facts.situation)  # as read before the restore
         data = now.data or own.identity.data
+        inputs = own.identity.inputs if self.is_restart else self.comparison.inputs_to_store(own)
+        weights_then = own.identity.weights or now.weights
         # An earlier version may have trained on with saved values, and that goes on.
         kept = {} if self._run.training.hyperparameters.overridden else own.in_effect
         before = own.identity.configuration
         return replace(
             own,
-            identity=replace(now, weights=own.identity.weights or now.weights, data=data),
+            identity=replace(now, inputs=inputs, weights=weights_then, data=data),
             launch=self.record.launch,
             attach=self.record.attach,
             command=self.record.command,
@@ -452,9 +470,8 @@ class Experiment(Owner):
         connected = barrier.connects(self.environment.world_size)
 
         def compare(record: Record, situation: Situation) -> Facts:
-            return self.comparison.compare(
-                record, situation, read if record is self._saved[-1] else None
-            )
+            is_planned = record.number == self._saved[-1].number
+            return self.comparison.compare(record, situation, read if is_planned else None)
 
         def choose() -> bytes:
             self._chooser = self._new_chooser(connected=connected)
@@ -525,7 +542,7 @@ class Experiment(Owner):
         if self._own is not None:  # for the restart check
             facts = self.comparison.facts(self._own.number)
             changes = facts.changes
-            names = [one.name for one in (*changes.values, *changes.drift)]
+            names = [one.name for one in (*changes.arguments, *changes.values, *changes.edits)]
             # In a restart only the samples count: an attribute may be of the process.
             if (changes.data or changes.content) and not facts.situation.restart:
                 names.append("the dataset")
@@ -575,7 +592,7 @@ class Experiment(Owner):
             return
         if self.choice.next_number:
             why = messages.why_new(facts, FINISHED_OTHERWISE)
-            self._start_again(StartRequest(self.choice.next_number, why))
+            self._start_again(StartRequest(self.choice.next_number, why, self.choice.new_seed))
         self.refuse(messages.refusal(self.environment, facts, messages.COMPLETE))
 
     def check_late(self, change: str) -> None:
@@ -618,11 +635,14 @@ class Experiment(Owner):
     # ---- a Session's loop
 
     def loop_began(self) -> None:
-        """Record what the loop reads."""
-        identity = self.record.identity
-        if self.call is None and not (self.skips_loop or identity.loop_values):
-            identity = replace(identity, **self.comparison.loop_began(self.epochs))
-            self.record = replace(self.record, identity=identity)
+        """Record what the script has read and named since it has created its Session."""
+        if self.call is not None or self.skips_loop or self._has_loop:
+            return
+        self._has_loop = True
+        identity = replace(self.record.identity, **self.comparison.loop_began(self.epochs))
+        self.record = replace(self.record, identity=identity)
+        if not self.is_restart:
+            self._store_inputs(self.comparison.inputs_to_store(self._own))
 
     def confirm(self, *, trains: bool) -> bool:
         """A Session's loop ``trains``, or has ended without a step: make the choice final.
@@ -709,15 +729,20 @@ def expects_state(call: TrainerCall, environment: RankEnvironment, folder: str) 
         request = context.formation.request if context else None
         return step >= 0 and not is_outdated and not (request and request.run)
     now = Identity(**place_of(call, history.count, environment))
+    # All ranks must agree, and hosts may have other arguments.  So a trainer for which the script
+    # can start again leaves all that depends on them to rank 0.
+    can_wait = context is not None and not history.count
 
     def compare(record: Record, situation: Situation) -> Facts:
         before = record.identity.configuration | record.in_effect
         so_far = replace(now, configuration=before and before | call.configuration)
-        return Facts(record, so_far, changes_of(record, so_far, situation), situation)
+        skips = can_wait or situation.restart or not situation.checks
+        inputs = OtherInputs() if skips else other_arguments(record, so_far)
+        return Facts(record, so_far, changes_of(record, so_far, situation, inputs), situation)
 
     chooser = Chooser(environment, folder, call, history, now, saved, step=step)
     chooser.reads_plan = not is_outdated
     match = chooser.match(compare)
     if match is None or match.verdict is OTHER:
-        return False
+        return bool(match and can_wait and match.reason == OTHER_LOAD)
     return chooser.path_of(match.facts.record) is not None

@@ -31,11 +31,9 @@ class TrainerCall:
     packages: set[str] = field(default_factory=set)  # that define the trainer's classes
     limits: list[float | None] | None = None  # as the user has given them; None: total_steps
     limit_names: tuple[str, ...] = ()  # the user's names for those, in the same order
-    settings: dict[str, Any] = field(default_factory=dict)  # as earlier releases have read them
-    # A description of the settings that are known before the trainer is set up.  Needs ``limits``.
+    settings: dict[str, Any] = field(default_factory=dict)  # its arguments or ``hparams``
+    # A description of the settings that are known before the trainer is set up, as of its load.
     configuration: dict[str, str] = field(default_factory=dict)
-    parts: dict[str, Any] = field(default_factory=dict)  # further values to describe, by name
-    selects: bool = False  # evaluations decide when it stops, or which weights it keeps
     overrides: bool = False  # the user asks to continue with changed hyperparameters
     folder: Callable[[], str] = str  # where it has put its checkpoints, once it has trained
     rewrites_output: bool = False  # so a finished run need not have its files any more
@@ -61,8 +59,7 @@ class History:
     has_trained: bool = False  # so that the restore plan is outdated
     trained: set[int] = field(default_factory=set)  # the numbers of those that had steps left
     step: int = 0  # the run's newest
-    token: str = ""  # of this process's trainers, if they were begun with --new
-    written: set[str] = field(default_factory=set)  # the models' attributes that training changed
+    token: str = ""  # of this process's newest trainer
     snapshot: VersionId | None = None  # the newest, if all nodes hold it and can write it
 
 

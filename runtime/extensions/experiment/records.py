@@ -35,6 +35,29 @@ OTHER_DATA = "other data"
 ANOTHER_LIMIT = "another limit"
 
 
+class Input(msgspec.Struct, frozen=True, array_like=True):
+    """An option's value, a variable's value or a configuration file's content."""
+
+    text: str  # a number, or else a digest
+    lasting: str  # a digest without job ids, times, hosts and credentials
+
+    def is_like(self, other: Input) -> bool:
+        """Both forms count, because a setting may equal a job id by chance."""
+        return self.text == other.text or self.lasting == other.lasting
+
+
+class Inputs(msgspec.Struct, frozen=True, kw_only=True):
+    """What went into a launch, apart from the data and the weights.  See ``inputs.py``."""
+
+    arguments: dict[str, Input] = {}  # by option, in their order
+    script: str = ""  # its name among the sources
+    sources: dict[str, str] = {}  # digests
+    files: dict[str, Input] = {}
+    variables: dict[str, Input] = {}
+    checkpoints: tuple[str, ...] = ()  # the files of weights that the run's first launch has read
+    read_s: float = 0.0  # Unix time
+
+
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
     """What a Session or a trainer is about to train.  An empty field is not known."""
 
@@ -47,10 +70,9 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     limits: list[float | None] = []  # the settings that end training
     total_steps: float = 0  # that they come to; 0: not known
     directory: str = ""  # the working directory
-    settings: dict[str, str] = {}  # the few hyperparameters that earlier releases have recorded
-    configuration: dict[str, str] = {}  # a description of all that was set up
-    loop_values: dict[str, str] = {}  # one of a Session's loop, once that has begun
-    resolves_calls: bool = False  # False: those two have the code digests of version 0.5.0
+    inputs: Inputs | None = None  # None: of a release up to 0.7.0, or of another rank than 0
+    settings: dict[str, str] = {}  # a few hyperparameters, of a trainer and of the optimizers
+    configuration: dict[str, str] = {}  # see ``settings.py``; up to 0.7.0, all that was set up
     libraries: dict[str, str] = {}  # their versions
     seed: str = ""
     torch_seed: str = ""  # of this rank's generator, if the trainer names no seed
@@ -110,9 +132,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     command: TypedCommand = TypedCommand()  # with which it has trained last
     began_s: float = 0.0  # Unix time; 0: not known
     run_seed: int = 0  # from which the launcher has seeded its script; 0: not known
-    # If it was begun with --new: its token, and that command's digests.  See ``new_runs.py``.
-    token: str = ""
-    begun_by: tuple[str, ...] = ()
+    token: str = ""  # names the file that says how its launch has ended; see ``new_runs.py``
+    begun_by: tuple[str, ...] = ()  # the command's digests, if it was begun with --new
     changes: tuple[PastChange, ...] = ()  # that it has continued through, oldest first
     withholds: bool = False  # False: it has strings in clear, as releases up to 0.7.0 stored them
 
@@ -226,7 +247,6 @@ def withheld(record: Record) -> Record:
         output_from_run=withhold_credentials(old.output_from_run),
         other_outputs={name: withhold_credentials(one) for name, one in old.other_outputs.items()},
         configuration=settings(old.configuration),
-        loop_values=settings(old.loop_values),
     )
     command = TypedCommand(
         options=withhold_values(command.options, is_program=False),

@@ -11,7 +11,7 @@ from ftrain.runtime.extensions.experiment.changes import is_generated_seed
 from ftrain.runtime.extensions.experiment.choice import situation_of
 from ftrain.runtime.extensions.experiment.place import add_outputs
 from ftrain.runtime.extensions.experiment.program import TrainerCall
-from ftrain.runtime.extensions.experiment.set_up import has_stepped
+from ftrain.runtime.extensions.experiment.settings import has_stepped
 from ftrain.runtime.state.run_state import RunState
 
 

@@ -131,7 +131,6 @@ class LoopAdapter(ABC):
         self._config = config
         call, saving = self._attachment.driver.call, config.checkpoint
         call.limit_names = ("train_iters",)
-        call.parts = {"config": config}
         call.output = output_of(config)
         call.rewrites_output = True  # see _train()
         # Read now, because the set-up changes `finetune`.

@@ -27,11 +27,12 @@ from ftrain.configs.schema import (
     SnapshotConfig,
 )
 from ftrain.launch.worker.seeding import seed_rank
-from ftrain.runtime import session
+from ftrain.runtime import entry, session
 from ftrain.runtime.base.patching.switches import disable
 from ftrain.runtime.base.rank_process import set_launcher
-from ftrain.runtime.extensions.experiment.new_runs import stopped_by_hand, stored_seed
+from ftrain.runtime.extensions.experiment.new_runs import RunEnd, record_end, stored_seed
 from ftrain.runtime.extensions.experiment.program import PROGRAM
+from ftrain.runtime.extensions.experiment.reads import READS
 from ftrain.runtime.integrations import driver
 from ftrain.runtime.integrations.attach import forget_attached
 from ftrain.runtime.script.arguments import withhold_values
@@ -122,7 +123,7 @@ def launch(script, arguments=(), run="auto", *, overrides=False, by_hand=False, 
     else:
         raise AssertionError("the script has asked for too many new starts")
     if result.stopped and by_hand:
-        stopped_by_hand(store.directory, name, command.digests)
+        record_end(store.directory, name, command.digests, RunEnd.BY_HAND)
     return result
 
 
@@ -139,6 +140,7 @@ def _start(script, arguments, context, result, variables):
         with patch.dict(os.environ, environment), redirect_stderr(shown), no_loops:
             try:
                 seed_rank()
+                entry.watch_inputs(context, arguments)
                 execute(script, arguments, result.found)
                 PROGRAM.succeeded = True
             finally:
@@ -164,5 +166,6 @@ def _end_process():
         lifecycle.generation.close()
     session.forget_session()
     forget_attached()
+    READS.forget()
     PROGRAM.succeeded = False
     disable(())

@@ -15,7 +15,6 @@ from __future__ import annotations
 import functools
 import importlib
 import os
-import pkgutil
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -25,7 +24,7 @@ from typing import Any
 
 from ftrain.comms.environment import watch_environment
 from ftrain.runtime.base.patching.catalog import CACHED
-from ftrain.runtime.base.patching.patches import Patches
+from ftrain.runtime.base.patching.patches import Patches, WatchedBuiltin
 
 Listener = Callable[[str, tuple[Any, ...], FrameType | None], None]  # with the caller's frame
 ARGUMENTS, VARIABLE_NAMES = "sys.argv", "os.environ"
@@ -55,7 +54,7 @@ def report_accesses(
         arguments, sys.argv = sys.argv, _WatchedArguments(sys.argv)
         undo.callback(_restore_arguments, arguments)
         for name in ("stat", "lstat", "access"):
-            undo.replace(os, name, _WatchedStat(name))
+            undo.replace(os, name, WatchedBuiltin(os, name, _emit_stat))
         for module_name, kind, name, event in _METHODS:
             if owner := getattr(sys.modules.get(module_name), kind, None):
                 undo.replace(owner, name, _emitting(getattr(owner, name), event))
@@ -105,26 +104,8 @@ def _emitting(method: Callable[..., Any], event: str, *first: object) -> Callabl
     return call
 
 
-class _WatchedStat:
-    """A function of ``os`` without an audit event.  It equals the original, because shutil looks
-    it up in sets such as ``os.supports_follow_symlinks``."""
-
-    def __init__(self, name: str) -> None:
-        self._original = getattr(os, name)
-        self.__name__ = name
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        _emit("stat", args[0] if args else kwargs.get("path"), kwargs.get("dir_fd"))
-        return self._original(*args, **kwargs)
-
-    def __eq__(self, other: object) -> bool:
-        return bool(self._original == other)
-
-    def __hash__(self) -> int:
-        return hash(self._original)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return pkgutil.resolve_name, (f"os:{self.__name__}",)
+def _emit_stat(path: Any = None, *_: Any, dir_fd: int | None = None, **__: Any) -> None:
+    _emit("stat", path, dir_fd)
 
 
 _WatchedArguments = type(

@@ -1,0 +1,178 @@
+"""Notes the configuration files and variables that a script's set-up reads.  It imports no torch.
+
+It also notes the files that the script writes, so that a run's own logs and caches are no inputs.
+``open`` is wrapped because an audit hook can't be removed, and would run for every ``id()``.
+"""
+
+from __future__ import annotations
+
+import builtins
+import io
+import os
+import stat
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import xxhash
+
+from ftrain.comms.environment import watch_environment
+from ftrain.comms.host.source_files import is_own_file
+from ftrain.runtime.base.patching.catalog import FINGERPRINTS
+from ftrain.runtime.base.patching.patches import Patches, WatchedBuiltin
+from ftrain.runtime.base.patching.switches import guarded
+from ftrain.runtime.extensions.experiment.records import Input
+from ftrain.runtime.script.generated import lasting_text
+from ftrain.runtime.script.guesses import Rules, is_credential
+
+FILES_MAX = 512  # of each kind: a dataset may have a small file for each sample
+_BYTES_MAX = 64 << 20  # of a larger file, only so much and its size count
+_TEXT_BYTES_MAX = 1 << 18  # a larger file is not searched for job ids and times
+_MAPPING_FILES = ("<frozen os>", "<frozen _collections_abc>", os.__file__)
+_FRAMES_TO_READER = 3  # from _note_variable, through its guard and the wrapper
+
+
+def read_file(path: str) -> bytes | None:
+    """A regular file's content, unseen by the wrappers; None if there is no such file."""
+    with suppress(OSError, ValueError):
+        status = os.stat(path)
+        if stat.S_ISREG(status.st_mode):
+            with io.FileIO(path) as file:
+                if status.st_size <= _BYTES_MAX:
+                    return file.readall()
+                return file.read(_BYTES_MAX) + str(status.st_size).encode()
+    return None
+
+
+def digest_file(path: str) -> Input | None:
+    """A configuration file as an input; None if there is no such file."""
+    content = read_file(path)
+    if content is None:
+        return None
+    is_text = len(content) <= _TEXT_BYTES_MAX
+    lasting = lasting_text(content.decode("latin-1")).encode("latin-1") if is_text else content
+    return Input(xxhash.xxh32_hexdigest(content), xxhash.xxh32_hexdigest(lasting))
+
+
+def is_configuration(path: str) -> bool:
+    """Whether a file of this name holds settings, and no credentials."""
+    stem, suffix = os.path.splitext(os.path.basename(path))
+    return suffix in Rules.CONFIGURATION_SUFFIXES and not is_credential(stem)
+
+
+def _is_hidden(path: str) -> bool:
+    """Whether a folder such as ``.cache`` holds the file, and not the working directory too."""
+    folder = Path(path).parent
+    own = Path.cwd().parts
+    return any(part.startswith(".") and part not in own for part in folder.parts)
+
+
+class Reads:
+    """What this process has read and written so far.  Paths are absolute."""
+
+    def __init__(self) -> None:
+        self._opens = Patches(FINGERPRINTS)
+        self._environment = Patches(FINGERPRINTS)
+        self.forget()
+
+    def forget(self) -> None:
+        """Undo the wrappers, and drop what was noted."""
+        self._environment.close()
+        self._opens.close()
+        self.arguments: tuple[str, ...] | None = None  # as launched, whatever the script changes
+        self.files: dict[str, Input] = {}  # as they were when they were first read
+        self.checkpoints: set[str] = set()  # files of weights
+        self.variables: set[str] = set()
+        self.written: set[str] = set()
+        self.on_write: Callable[[], None] | None = None  # called when `written` has grown
+        self.sees_set_up = False  # it was watching when the script began
+        self._is_watching = False
+        self._in_set_up = False
+
+    def before_script(self, arguments: Sequence[str], *, watches: bool) -> None:
+        """The launcher is about to run the script.  Only the rank that chooses ``watches``."""
+        self.forget()
+        self.arguments = tuple(arguments)
+        if watches:
+            self.sees_set_up = True
+            self.watch_files()
+            self.begin_set_up()
+
+    def watch_files(self) -> None:
+        """Wrap the functions that open and rename files, for the rest of the process."""
+        if self._is_watching:
+            return
+        self._is_watching = True
+        opener = WatchedBuiltin(io, "open", self._note_open, after=True)
+        for module in (io, builtins):
+            if module.open is opener.__wrapped__:
+                self._opens.replace(module, "open", opener)
+        for name in ("rename", "replace"):
+            self._opens.replace(os, name, WatchedBuiltin(os, name, self._note_rename, after=True))
+
+    def begin_set_up(self) -> None:
+        """The script sets up a Session or trainer from now on."""
+        if self.sees_set_up and not self._in_set_up:
+            self._in_set_up = True
+            self._environment.enter_context(watch_environment(self._note_variable))
+
+    def end_set_up(self) -> None:
+        """Training begins.  What the steps read is data, or the run's own."""
+        self._in_set_up = False
+        self.stop_watching_variables()
+
+    def stop_watching_variables(self) -> None:
+        """The script trains, and its steps may read variables often."""
+        self._environment.close()
+
+    def note_read(self, path: str) -> None:
+        """The set-up reads this configuration file."""
+        is_new = path not in self.files and path not in self.written
+        if not is_new or len(self.files) >= FILES_MAX or not is_own_file(path) or _is_hidden(path):
+            return
+        if (found := digest_file(path)) is not None:
+            self.files[path] = found
+
+    @guarded(FINGERPRINTS)
+    def _note_open(self, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+        is_read = "r" in mode and "+" not in mode
+        if (is_read and not self._in_set_up) or not isinstance(file, str | bytes | os.PathLike):
+            return
+        name = os.fsdecode(file)
+        if not is_read:
+            self._note_write(name)
+        elif is_configuration(name):
+            self.note_read(os.path.abspath(name))
+        elif Path(name).suffix in Rules.WEIGHTS_SUFFIXES and len(self.checkpoints) < FILES_MAX:
+            self.checkpoints.add(os.path.abspath(name))
+
+    @guarded(FINGERPRINTS)
+    def _note_rename(self, src: Any, dst: Any, **_: Any) -> None:
+        self._note_write(os.fsdecode(dst))
+
+    def _note_write(self, name: str) -> None:
+        if not is_configuration(name) or (path := os.path.abspath(name)) in self.written:
+            return
+        if path in self.files or len(self.written) < FILES_MAX:
+            self.written.add(path)
+            if self.on_write is not None:
+                self.on_write()
+
+    @guarded(FINGERPRINTS)
+    def _note_variable(self, name: str | None, is_write: bool) -> None:
+        torch = sys.modules.get("torch.compiler")
+        if name is None or is_write or (torch is not None and torch.is_compiling()):
+            return
+        frame = sys._getframe(_FRAMES_TO_READER)
+        while frame.f_code.co_filename in _MAPPING_FILES and frame.f_back is not None:
+            # os.environ.copy() and its like read all variables, and none by its name.
+            if frame.f_code.co_name not in ("get", "getenv", "__contains__", "setdefault"):
+                return
+            frame = frame.f_back
+        if is_own_file(frame.f_code.co_filename):
+            self.variables.add(name)
+
+
+READS = Reads()
