@@ -107,12 +107,6 @@ def live_variables(scope: str) -> MutableMapping[str, Any] | None:
     return None
 
 
-def local_names(frame: FrameType) -> tuple[str, ...]:
-    """The names of a function's local variables, including those that have no value yet."""
-    code = frame.f_code
-    return *code.co_varnames, *code.co_cellvars, *code.co_freevars
-
-
 def visible_variables(frame: FrameType) -> dict[str, Any]:
     """A copy of the globals and locals that the frame's code can read."""
     return frame.f_globals | local_variables(frame)

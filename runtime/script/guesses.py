@@ -132,28 +132,11 @@ class Rules:
     LORA_LAYER = re.compile(r"\w*(lora\w*|(linear|dora|expert)adapter)", re.IGNORECASE)
     LORA_SCALE = re.compile(r"(lora_)?(alpha|scale|scaling)", re.IGNORECASE)
 
-    # ---- Which run a launch continues: values that differ in each launch
+    # ---- Which run a launch continues: what differs in each launch
 
-    # Calls that read the clock, also with "_ns" at the end, and calls that describe the process.  A
-    # value that a Session's loop reads is not compared if it is computed from one of them.
-    # Too wide: a new value is not noticed.  Too narrow: an unchanged script seems changed.
-    # Manual: names.md, "Differs in each launch".
-    CLOCK_CALLS = _names("time perf_counter monotonic process_time now utcnow default_timer")
-    PROCESS_CALLS = _names("getpid getppid gethostname attempt uuid4 mkdtemp")
-
-    # Neither is a value compared that the set-up computes from the restored step.  These words find
-    # the Session, and the functions that belong to the set-up.  See is_set_up_function().
-    # Too wide: a new value is not noticed.  Too narrow: a resumed script seems changed.
-    # Manual: names.md, "Belongs to the set-up".
-    SESSION_WORDS = _names("session")
-    SET_UP_WORDS = _names("init setup load resume restore")
-    START_WORDS = _names("start begin")
-    RUN_WORDS = _names("train fit")
-    STEP_WORDS = _names("batch")
-
-    # Neither a number so close to time.time() nor today's date is compared.
+    # Neither a number so close to time.time() nor a date of these days is compared.
     # Too wide: a new large count is not noticed.  Too narrow: an unchanged script seems changed.
-    # Manual: names.md, "within 30 days of `time.time()`".
+    # Manual: experiments.md, "within 30 days of `time.time()`".
     CLOCK_DISTANCE_S = 30 * 24 * 3600
     DATE = re.compile(r"20\d\d[-_.]?\d\d[-_.]?\d\d")
 
@@ -161,7 +144,7 @@ class Rules:
     # Unix times, and UUIDs.  A round number, such as 1500000000 tokens, is none of these.  A job's
     # id is masked too, unless it is so short that it would match many settings.
     # Too wide: two experiments pass for one.  Too narrow: a requeued job passes for a new one.
-    # Manual: experiments.md, "a new job id and a new time stamp".
+    # Manual: experiments.md, "apart from job ids and times".
     JOB_ID_LENGTH_MIN = 3
     TIME_STAMP = re.compile(
         r"(v\d+[-_])?(?<!\d)(?<!0\.)20\d\d([-_.]?(?!00)[01]\d[-_.]?(?!00)[0-3]\d)"
@@ -173,8 +156,8 @@ class Rules:
 
     # A script's option that says where this launch runs, as in `--master_addr node7`, in arguments
     # that are joined by "\0".  Other ranks than these are left out, because they may be LoRA's.
-    # Too wide: two commands pass for one.  Too narrow: a requeued job with --new starts again.
-    # Manual: experiments.md, "apart from job ids, times, hosts and ports".
+    # Too wide: two commands pass for one.  Too narrow: a requeued job is refused.
+    # Manual: experiments.md, "Options that end in host, port or addr".
     ADDRESS_OPTION = re.compile(
         r"(?<![^\0])(-*(?:[\w.-]*[_.-])?(?:host|port|addr|(?:node|machine|local|global)[_-]rank))"
         r"[=\0][^\0]*"
@@ -270,6 +253,23 @@ class Rules:
     EVALUATION_DATA = re.compile("val|test|predict|dev", re.IGNORECASE)
 
     # ---- What is saved and restored
+
+    # Calls that read the clock, also with "_ns" at the end, and calls that describe the process.  A
+    # value that is computed from one of them is not saved, nor reported as lost.
+    # Too wide: a restart resets the value.  Too narrow: a restart gets the earlier process's value.
+    # Manual: names.md, "Differs in each process".
+    CLOCK_CALLS = _names("time perf_counter monotonic process_time now utcnow default_timer")
+    PROCESS_CALLS = _names("getpid getppid gethostname attempt uuid4 mkdtemp")
+
+    # Neither is a value that the set-up computes from the restored step.  These words find the
+    # Session, and the functions that belong to the set-up.  See is_set_up_function().
+    # Too wide: a restart resets the value.  Too narrow: a resumed script seems to have lost it.
+    # Manual: names.md, "Belongs to the set-up".
+    SESSION_WORDS = _names("session")
+    SET_UP_WORDS = _names("init setup load resume restore")
+    START_WORDS = _names("start begin")
+    RUN_WORDS = _names("train fit")
+    STEP_WORDS = _names("batch")
 
     # An attribute of a trainer's subclass that is not saved if it holds a time of day.
     # Too wide: a restart resets the value.
