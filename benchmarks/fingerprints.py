@@ -70,6 +70,7 @@ def launch(folder: Path, run: str, steps: int) -> tuple[float, float]:
     """The start's duration, and the fingerprints' part of it."""
     (first := folder / "first.json").unlink(missing_ok=True)
     command = [sys.executable, "-m", "ftrain.launch.cli", "launch", "--attach", "--run-dir", run]
+    command.append("--continue")  # the second launch has a higher limit
     began_s = time.time()
     subprocess.run([*command, __file__, str(steps)], cwd=folder, check=True, capture_output=True)
     updated_s, spent_s = json.loads(first.read_text())

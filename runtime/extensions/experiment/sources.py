@@ -139,7 +139,7 @@ def _interactive_code() -> str:
     main = sys.modules.get("__main__")
     if main is None or _file_of("__main__"):
         return ""
-    cells = globals_of(main).get("_ih")
+    cells = globals_of(main).get("In")
     if isinstance(cells, list):
         return "\n".join(sorted(set(map(str, cells))))
     words = sys.orig_argv

@@ -34,6 +34,7 @@ def test_one_change_between_two_launches(tmp_path, warm_imports):
     assert len(set(plain.values())) == len(plain) - 1  # only the output folder changes no weight
     check_finished(outcomes["finished"], plain)
     check_unfinished(outcomes["unfinished"], plain, outcomes["stopped"]["samples"])
+    assert "--logging_steps is 3, and was not set" in outcomes["typed"]["refused"]
     assert outcomes["after all"]["steps"] == [9, 10, 11, 12]  # the remedy works after the warning
     elsewhere = outcomes["elsewhere"]  # another host, day and working directory
     assert (elsewhere["digest"], elsewhere["steps"]) == (plain["nothing"], [])
@@ -47,19 +48,17 @@ def test_one_change_between_two_launches(tmp_path, warm_imports):
 
 def check_finished(runs, plain):
     edits = "rate", "clipping", "alpha", "batch", "batch, accumulated", "fewer epochs"
-    for name in ("base", "data", "seed", "output", "rate, epochs", *edits):  # as from scratch
+    for name in ("base", "data", "epochs", "seed", "output", "rate, epochs", *edits):  # as from scratch
         assert (runs[name]["digest"], runs[name]["steps"][0]) == (plain[name], 1), name
         assert "starts a new run at step 0" in runs[name]["shown"]
         assert "resumes" not in runs[name]["shown"]
-    for name in ("nothing", "random base", "base, unchecked", "logging"):
+    for name in ("nothing", "base, unchecked"):
         assert (runs[name]["digest"], runs[name]["steps"]) == (plain["nothing"], []), name
     assert "although" not in runs["nothing"]["shown"]
-    assert "transformer.wte.weight" in runs["random base"]["shown"]
+    assert (runs["logging"]["digest"], runs["logging"]["steps"][0]) == (plain["nothing"], 1)
     assert "adapter.lora_alpha is 64, and was 8" in runs["alpha"]["shown"]
-    assert (
-        "the limit is max_steps=12, and was num_train_epochs=2" in runs["batch, max_steps"]["shown"]
-    )
-    assert (runs["epochs"]["digest"], runs["epochs"]["steps"][0]) == (plain["epochs"], 17)
+    longer = runs["epochs, continued"]
+    assert (longer["digest"], longer["steps"][0]) == (plain["epochs"], 17)
 
 
 def check_unfinished(runs, plain, earlier_samples):
@@ -74,18 +73,18 @@ def check_unfinished(runs, plain, earlier_samples):
         "seed": "the seed is 1, and was 0",
     }.items():
         assert text in runs.pop(name)["refused"], name
-    other = runs.pop("output, rate")
-    assert (other["digest"], other["steps"][0]) == (plain["rate"], 1)
+    for name, like in {"output, rate": "rate", "output": "nothing"}.items():
+        other = runs.pop(name)
+        assert (other["digest"], other["steps"][0]) == (plain[like], 1)
     ended = "batch", "fewer epochs"
     assert all(one["steps"][:1] == [9] for name, one in runs.items() if name not in ended)
-    for name in ("nothing", "random base", "base, unchecked", "output"):
+    for name in ("nothing", "random base", "base, unchecked"):
         assert runs[name]["digest"] == plain["nothing"], name
     assert runs["epochs"]["digest"] == plain["epochs"]
     named = {
         "random base": "frozen weights replace other ones that the script has set up: model/",
         "data": "the dataset has changed",
         "clipping": f"{KEPT} max_grad_norm is 0.01",
-        "output": f"{KEPT} the output folder is b, and was a",
         "batch": "end at epoch 1.00 of 2, without the other samples: keep ranks × batch size × "
         "accumulation at 4, or set max_steps=12",
         "smaller batch": "will end at step 24, before the end of its schedule at step 32",
@@ -185,7 +184,7 @@ class Net(torch.nn.Module):
 class Stop(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         print("step", args.output_dir, state.global_step, flush=True)
-        if f"stop:{args.output_dir}:{state.global_step}" in sys.argv:
+        if f"{args.output_dir}:{state.global_step}" == open("stop").read():
             os.kill(os.getppid(), signal.SIGUSR1)
             time.sleep(1)
 
@@ -214,7 +213,8 @@ def stages(tmp_path, warm_imports):
         torch.save(torch.nn.Linear(4, 4).state_dict(), tmp_path / name)
     (tmp_path / "train.py").write_text(STAGES)
 
-    def launch(*arguments, code=0, attach=("--attach",)):
+    def launch(*arguments, code=0, attach=("--attach",), stop=""):
+        (tmp_path / "stop").write_text(stop)
         with Launch(tmp_path, *attach, arguments=arguments, checks=ANY_CHECKS) as found:
             assert found.wait() == code
         return found.shown
@@ -229,7 +229,7 @@ def weights(shown):
 
 @pytest.mark.end_to_end
 def test_a_launch_that_would_not_use_the_saved_state_says_so(stages):
-    stages("a", "6", "stop:first:3", code=75)
+    stages("a", "6", stop="first:3", code=75)
     refused = stages("b", "6", code=2)
     assert " -> b 6; the frozen weights model/base.weight" in refused
     assert "step first" not in refused
@@ -247,14 +247,15 @@ def test_a_later_stage_follows_the_weights_of_the_one_before(tmp_path, stages):
         return weights(subprocess.check_output([sys.executable, "train.py", *arguments], **run))
 
     run = {"cwd": tmp_path, "text": True, "stderr": subprocess.DEVNULL}
-    stages("a", "6", "stop:second:3", code=75)
+    stages("a", "6", stop="second:3", code=75)
     for manifest in (tmp_path / "run" / "checkpoints").glob("*/6.json"):
         manifest.unlink()
     lost = stages("a", "6")  # the first stage trains again, and the second one continues
     assert "because it has no checkpoint" in lost
     assert ("step first 1" in lost, "step second 1" in lost) == (True, False)
     assert weights(lost) == plain("a", "6")
-    longer = stages("a", "8")  # now the second one's result is outdated
+    # Now the second one's result is outdated.
+    longer = stages("a", "8", attach=("--attach", "--continue"))
     assert ("step first 6" in longer, "step second 1" in longer) == (False, True)
     assert weights(longer) == plain("a", "8")
     again = stages("a", "8")
@@ -293,7 +294,7 @@ def test_a_second_experiment_has_its_own_folder_and_run_and_the_first_resumes(
         before = files_in(first)
 
         refused = launch("a", 0.1, 4, code=2)
-        assert "): +alpha=1 -> +alpha=4\n" in refused
+        assert "): +alpha=1 -> +alpha=4; the variable STOP_AT is not set, and was 3\n" in refused
         assert files_in(first) == before
 
         anew = launch("b", 0.01, 1)

@@ -1,6 +1,7 @@
 """Runs a LoRA job twice with one thing changed, and writes what happened to outcomes.json.
 
-Each run is as new to ftrain as another launch, and none needs ``ftrain launch``.
+Each run is as new to ftrain as another launch, and none needs ``ftrain launch``.  A finished run's
+changes are arguments.  An unfinished one's are not, as if a requeued job had found them in a file.
 """
 
 import hashlib
@@ -8,6 +9,7 @@ import io
 import json
 import shutil
 import signal
+import sys
 import time
 from contextlib import chdir, redirect_stderr
 from functools import partial
@@ -42,6 +44,7 @@ CHANGES = {
     "smaller batch": {"batch": 2},
     "batch, max_steps": {"batch": 8, "max_steps": 12},
     "epochs": {"epochs": 3},
+    "epochs, continued": {"epochs": 3, "config": ["launch.run=continue"]},
     "fewer epochs": {"epochs": 1},
     "rate, epochs": {"rate": 0.001, "epochs": 3},
 }
@@ -108,7 +111,9 @@ def train(base, data, rate, seed, out, batch, epochs, attach=True, stop_at=0, co
     return {"digest": digest, "steps": steps, "rate": rate, "samples": samples}
 
 
-def run(folder, **settings):
+def run(folder, typed=False, **settings):
+    options = {k: one for k, one in settings.items() if typed and k != "config"}
+    sys.argv[1:] = [f"--{name}={value}" for name, value in options.items()]
     forget_session()
     forget_attached()
     folder.mkdir(exist_ok=True)
@@ -118,7 +123,7 @@ def run(folder, **settings):
 
 def changed(kind, name):
     shutil.copytree(kind, folder := Path(f"{kind}, {name}"))
-    return run(folder, **CHANGES[name])
+    return run(folder, typed=kind == "finished", **CHANGES[name])
 
 
 def all_changes(kind):
@@ -134,6 +139,8 @@ run(Path("finished"))
 outcomes = {"stopped": run(Path("unfinished"), stop_at=8), "plain": {}}
 outcomes |= {"finished": all_changes("finished"), "unfinished": all_changes("unfinished")}
 outcomes["after all"] = run(Path("unfinished, batch"), **CHANGES["batch, max_steps"])
+shutil.copytree("unfinished", "typed")
+outcomes["typed"] = run(Path("typed"), typed=True, **CHANGES["logging"])
 outcomes["back again"] = run(Path("finished, data"))
 with (
     patch("socket.gethostname", lambda: "host-2"),
