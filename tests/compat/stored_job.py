@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
+TO_THE_END = "to-the-end"  # with this file, the stored command does not stop again
 STEPS = 40
 STEPS_PER_EPOCH = 16
 BATCH_SIZE = 2
@@ -465,4 +466,5 @@ def with_deepspeed(stop_step):
 
 
 if __name__ == "__main__":
-    globals()[f"with_{sys.argv[1]}"](*map(int, sys.argv[2:] or [STEPS]))
+    stop_step, *more = map(int, sys.argv[2:] or [STEPS])
+    globals()[f"with_{sys.argv[1]}"](STEPS if Path(TO_THE_END).exists() else stop_step, *more)

@@ -218,17 +218,12 @@ def _differences(
     """The settings that differ from those that the run has trained with."""
     before = saved.identity
     is_described = bool(before.configuration and now.configuration)
-    # The script still has the edits that an earlier version has overruled.
-    overruled = {
-        k for k in saved.in_effect if before.configuration.get(k) == now.configuration.get(k)
-    }
     old, new = (
         {
             "optimizer." * (name in _SETTINGS) + name: text
             for name, text in one.settings.items()
             if situation.checks and not (is_described and name in _SETTINGS)
         }
-        | (one.configuration if is_described else {})
         for one in (before, now)
     )
     circumstances = Circumstances(
@@ -238,15 +233,20 @@ def _differences(
     )
 
     def counts(one: Difference) -> bool:
-        if one.name in overruled or loads.asks_nothing_new(
-            one, loads_output=situation.loads_output
-        ):
+        # The script may still have an edit that an earlier version has overruled.
+        is_same = before.configuration.get(one.name) == one.after
+        is_overruled = is_same and one.name in saved.in_effect
+        if is_overruled or loads.asks_nothing_new(one, loads_output=situation.loads_output):
             return False
         # A part of a field, such as a RoPE scaling's factor, comes and goes with the field's value.
         is_part = one.changes_meaning and one.name.removeprefix("model.").count(".") > 1
         return one.in_both or (is_part and not upgraded and before.inputs is not None)
 
-    found = list(filter(counts, differences(old | saved.in_effect, new, circumstances)))
+    found = differences(old, new, circumstances)
+    if is_described:
+        trained = before.configuration | saved.in_effect
+        found += differences(trained, now.configuration, circumstances)
+    found = list(filter(counts, found))
     same_size = before.world_size == now.world_size
     apart = [] if situation.restart else [Difference(SEED, before.seed, now.seed)]
     # A script's own seed may follow the number of ranks.

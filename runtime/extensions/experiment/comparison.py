@@ -78,6 +78,7 @@ class Comparison:
         self._content: Content | None = None
         self._has_stepped = has_stepped(run)
         self._restored_names: set[str] = set()  # of the settings that a restore replaces for good
+        self._unsaved_names: set[str] = set()
         self._compared: dict[int, _Compared] = {}  # by the record's number
         self._of_loop: dict[str, Any] = {}  # the fields of an Identity that a Session's loop sets
 
@@ -143,10 +144,10 @@ class Comparison:
 
     def see_state(self, state: Mapping[str, Any], saved: Record) -> None:
         """Take the small ``state`` of the ``saved`` run, which shows what a restore sets."""
-        training = self._run.training
+        training, saved_objects = self._run.training, state.get("objects", {})
         objects = {
             name: one
-            for name, one in state.get("objects", {}).items()
+            for name, one in saved_objects.items()
             if not (
                 training.overrides
                 and training.hyperparameters.is_scheduler(training.objects.get(name))
@@ -154,6 +155,12 @@ class Comparison:
         }
         names = {*self.now.configuration, *(f"optimizer.{one}" for one in self.now.settings)}
         self._restored_names = {n for n in names if n.startswith("optimizer.") or _has(objects, n)}
+        # An object's other attributes may describe the process.
+        self._unsaved_names = {
+            name
+            for name in self.now.configuration
+            if name.partition(".")[0] in training.objects and not _has(saved_objects, name)
+        }
         if not self._call.name and _has_set_rate(state, saved):
             self._restored_names.discard("optimizer.lr")  # see NewValues.watch()
 
@@ -193,6 +200,8 @@ class Comparison:
         one = self._compared[number]
         now = replace(one.now, **self._of_loop)
         record, known = one.record, situation or one.situation
+        saved = {k: text for k, text in now.configuration.items() if k not in self._unsaved_names}
+        now = replace(now, configuration=saved)
         if not self._compares_settings(record):
             now = replace(now, configuration={}, settings={}, torch_seed="")
         changes = changes_of(record, now, known, one.inputs, self._is_restored)

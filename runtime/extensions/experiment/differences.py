@@ -20,7 +20,6 @@ MODEL_CONFIG = "model.config."
 ADAPTER = "adapter."
 SEED = "the seed"
 # The names of inputs, or their first parts.  An option has its own name.
-ARGUMENTS = "the script's arguments"
 SOURCE = "the source file "
 FILE = "the file "
 VARIABLE = "the variable "
@@ -46,10 +45,11 @@ class Difference:
 
     def __str__(self) -> str:
         before, after = (_shortened(one or "not set") for one in (self.before, self.after))
+        name = self.name or "a positional argument"
         if before.startswith(DIGEST) or after.startswith(DIGEST):
             state = "has changed" if self.in_both else "is new" if self.after else "is gone"
-            return f"{self.name} {state}"
-        return f"{self.name} is {after}, and was {before}"
+            return f"{name} {state}"
+        return f"{name} is {after}, and was {before}"
 
     @property
     def in_both(self) -> bool:

@@ -20,7 +20,6 @@ import xxhash
 from ftrain.comms.environment import RankEnvironment, current_environment, is_rank_variable
 from ftrain.comms.files.withheld import is_plain_value, reveal
 from ftrain.runtime.extensions.experiment.differences import (
-    ARGUMENTS,
     DIGEST,
     FILE,
     SOURCE,
@@ -42,6 +41,7 @@ from ftrain.runtime.script.generated import command_digests, is_same_command, la
 from ftrain.runtime.script.guesses import Rules, is_credential
 
 _UNSET = Input("", "")
+_COMMAND = "the command"
 _ORDER = "the order of the arguments"
 _CONFIGURED_VARIABLE = re.compile(rb"\$\{(?:oc\.env:|env:)?\s*([A-Z_][A-Z0-9_]*)\b")
 
@@ -81,8 +81,12 @@ def _options(words: Sequence[str], outputs: Collection[str]) -> dict[str, Input 
         path = value.rstrip("/") if "://" in value else os.path.abspath(value)
         return path in outputs or (_is_inside(path, outputs) and not is_configuration(path))
 
+    def input_of(name: str, values: list[str]) -> Input | None:
+        paths = {*values} - {name}  # an option may be repeated
+        return None if paths and all(map(is_output, paths)) else _input("\0".join(values))
+
     return {
-        name: None if values and all(map(is_output, values)) else _input("\0".join(values))
+        name: input_of(name, values)
         for name, values in by_option(words).items()
         if not (is_credential(name) or Rules.ADDRESS_OPTION.fullmatch(f"{name}="))
     }
@@ -93,17 +97,14 @@ def _stored(options: Mapping[str, Input | None]) -> dict[str, Input]:
 
 
 def _saved_options(saved: Record) -> dict[str, Input] | None:
-    """None if they are not known to differ.  Releases up to 0.7.0 have only the command."""
+    """None if they are not known.  Releases up to 0.7.0 have only the command, if it was typed."""
     if saved.identity.inputs is not None:
         return saved.identity.inputs.arguments
-    digests = saved.command.digests
-    if not digests or is_same_command(digests, command_digests(script_arguments())):
-        return None
     with suppress(ValueError):  # a very long command was cut off inside quotes
         if words := shlex.split(reveal(saved.command.program)):
             first = 2 if words[0] == "-m" else 1
             return _stored(_options(words[first:], _outputs_of(saved.identity)))
-    return {ARGUMENTS: Input(DIGEST, DIGEST)}
+    return None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,9 +119,13 @@ class OtherInputs:
 
 def other_arguments(saved: Record, now: Identity) -> OtherInputs:
     """Compare the arguments alone, which every rank can."""
-    before = _saved_options(saved)
-    if before is None:
+    digests = saved.command.digests
+    is_same = not digests or is_same_command(digests, command_digests(script_arguments()))
+    if saved.identity.inputs is None and is_same:
         return OtherInputs()
+    if (before := _saved_options(saved)) is None:
+        is_resized = saved.identity.world_size != now.world_size  # they may follow the ranks
+        return OtherInputs(arguments=() if is_resized else (Difference(_COMMAND, DIGEST, DIGEST),))
     options = _options(script_arguments(), [*_outputs_of(saved.identity), *_outputs_of(now)])
     names = {stored_name(name): name for name in options}
     growth = now.world_size / saved.identity.world_size if saved.identity.world_size else 1.0

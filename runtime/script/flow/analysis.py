@@ -26,7 +26,7 @@ from itertools import pairwise
 from types import FunctionType, MethodType
 from typing import Any
 
-from ftrain.runtime.script.flow.by_name import JudgeByName, names_time
+from ftrain.runtime.script.flow.by_name import names_time
 from ftrain.runtime.script.flow.influence import CLOCK, Influence
 from ftrain.runtime.script.flow.liveness import Accesses, Liveness
 from ftrain.runtime.script.flow.program import Name, Program, Scope, paired
@@ -98,7 +98,7 @@ class ScriptAnalysis:
             if is_plain(look.owners[owner_id].value)
             for _, name in keys
         }
-        self.influence = Influence(self.program, JudgeByName(self.program), instances)
+        self.influence = Influence(self.program, instances)
 
         # What one step reads and sets, and then one iteration of each loop around it.
         self._liveness = Liveness(self.program, look.models)

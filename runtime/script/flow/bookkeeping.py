@@ -23,7 +23,6 @@ from ftrain.runtime.script.flow.analysis import (
     STEP_HOOKS,
     ScriptAnalysis,
 )
-from ftrain.runtime.script.flow.by_name import JudgeByName
 from ftrain.runtime.script.flow.influence import Influence
 from ftrain.runtime.script.flow.mentions import Mentions, names_in
 from ftrain.runtime.script.flow.program import Program
@@ -137,7 +136,7 @@ class Bookkeeping:
             for scope in program.scopes
             if {scope.key, scope.key.partition(".<locals>")[0]} & keys
         ]
-        relevant = Influence(running, JudgeByName(running)).relevant
+        relevant = Influence(running).relevant
         attributes = {name for home, name in relevant if home.startswith(".")}
         return {scope.key for scope in running.scopes}, attributes
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 
-from ftrain.runtime.script.flow.influence import Judge
 from ftrain.runtime.script.flow.program import Program, Scope
 from ftrain.runtime.script.guesses import Guesses, words
 from ftrain.runtime.script.syntax import chain, last_name
@@ -20,7 +19,7 @@ def names_time(name: str) -> bool:
     return not Guesses.TIMES.isdisjoint(words(name))
 
 
-class JudgeByName(Judge):
+class JudgeByName:
     """Guesses from a call's name whether it affects training, for the data flow analysis.
 
     ``Influence`` does that analysis, and asks this class about each call.  A call whose name looks

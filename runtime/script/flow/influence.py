@@ -3,7 +3,7 @@
 It builds a graph of which values depend on which, through assignments, calls and conditions.  The
 order of the statements is ignored.  A variable is *relevant* if its value reaches an *effect*:
 
-- a call that may change training, which a :class:`Judge` decides;
+- a call that may change training, which ``by_name.py`` decides;
 - a write into an object that the script has not created, such as an optimizer's ``param_groups``;
 - a result that the script returns to a library.
 
@@ -20,6 +20,7 @@ import ast
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
+from ftrain.runtime.script.flow.by_name import JudgeByName
 from ftrain.runtime.script.flow.program import (
     Name,
     Program,
@@ -53,49 +54,6 @@ _CREATORS = {
 }
 
 
-class Judge:
-    """Tells :class:`Influence` which calls can change the training.
-
-    This base class gives the cautious answers: every call has an effect, and nothing only logs.
-    """
-
-    def is_harmless(self, call: ast.Call, scope: Scope) -> bool:
-        """Returns False, so that every call whose result is unused may change training.
-
-        A subclass returns True for a call that can't, such as ``print(loss)``.
-        """
-        return False
-
-    def has_effect(self, call: ast.Call, scope: Scope) -> bool:
-        """Returns True, so that every call counts as an effect, even if its result is only logged.
-
-        A subclass returns False for a call that only computes a result, such as ``len(batch)``.
-        """
-        return True
-
-    def is_logging_function(self, name: str) -> bool:
-        """Returns False, so that none of the script's functions is assumed to do only logging.
-
-        A subclass may return True for a function's ``name``, such as "log_metrics".
-        """
-        return False
-
-    def is_for_logs(self, changed: ast.AST) -> bool:
-        """Whether ``changed``, a library's object that the script writes into, is only logged.
-
-        This base class returns False.  An example is the ``logs`` dict of a Trainer's callback.
-        """
-        return False
-
-    def is_handed_back(self, returned: ast.AST) -> bool:
-        """Whether ``returned``, the value of a ``return``, only gives a library's object back.
-
-        This base class returns False.  An example is ``return control`` in a Trainer's callback,
-        which does not affect training.
-        """
-        return False
-
-
 class Influence:
     """Works out which of a program's variables and attributes can influence training.
 
@@ -113,9 +71,9 @@ class Influence:
         called: the functions that the program calls itself, unlike hooks that only a library calls.
     """
 
-    def __init__(self, program: Program, judge: Judge, instances: Collection[str] = ()) -> None:
+    def __init__(self, program: Program, instances: Collection[str] = ()) -> None:
         self._program = program
-        self._judge = judge
+        self._judge = judge = JudgeByName(program)
         self._instances = instances
 
         # The graph.  `_sources` has all that a name depends on, and `_logger_sources` the same for

@@ -48,7 +48,15 @@ def test_one_change_between_two_launches(tmp_path, warm_imports):
 
 def check_finished(runs, plain):
     edits = "rate", "clipping", "alpha", "batch", "batch, accumulated", "fewer epochs"
-    for name in ("base", "data", "epochs", "seed", "output", "rate, epochs", *edits):  # as from scratch
+    for name in (
+        "base",
+        "data",
+        "epochs",
+        "seed",
+        "output",
+        "rate, epochs",
+        *edits,
+    ):  # as from scratch
         assert (runs[name]["digest"], runs[name]["steps"][0]) == (plain[name], 1), name
         assert "starts a new run at step 0" in runs[name]["shown"]
         assert "resumes" not in runs[name]["shown"]

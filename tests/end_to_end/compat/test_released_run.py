@@ -20,6 +20,7 @@ from store_run import (
     LAUNCH_OPTIONS,
     ONE_CPU_RANK,
     RELEASES,
+    STOP_STEP,
     STORED_IN,
     WORKING_DIRECTORY,
     replace_in_files,
@@ -59,6 +60,7 @@ def unpack(stored, folder):
         path.unlink()
     replace_in_files(folder, {WORKING_DIRECTORY: str(folder)})
     shutil.copy(JOB, folder)
+    (folder / stored_job.TO_THE_END).touch()
 
 
 def resume(stored, folder, **expected):
@@ -68,7 +70,8 @@ def resume(stored, folder, **expected):
 
 def launch_again(stored, folder, **expected):
     options = *LAUNCH_OPTIONS[stored.name].split(), "launch.threads_per_rank=1"
-    return run_launch(folder, *options, script=JOB.name, arguments=[stored.name], **expected)
+    arguments = stored.name, STOP_STEP
+    return run_launch(folder, *options, script=JOB.name, arguments=arguments, **expected)
 
 
 def cli(capsys, *arguments, code=0):
@@ -228,7 +231,7 @@ def test_a_deepspeed_tag_and_a_session_on_the_inner_optimizer_resume(kind, tmp_p
         for release in sorted(one.parent for one in RELEASES.glob(f"*/{kind}")):
             folder = tmp_path / release.name
             unpack(release / kind, folder)
-            done = python(folder, JOB.name, kind)
+            done = python(folder, JOB.name, kind, STOP_STEP)
             assert done.returncode == 0, done.stderr
             assert_resumed(release / kind, folder)
 

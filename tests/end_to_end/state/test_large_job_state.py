@@ -8,7 +8,7 @@ import pytest
 import torch
 from launch_checks import rows
 from launching import launched, run_launch, wait_for
-from store_run import JOB, RELEASES
+from store_run import JOB, RELEASES, STOP_STEP
 from test_elastic import OPTIONS, node_down
 from test_released_run import assert_whole_state_resumed, load, unpack
 from threaded_ranks import export
@@ -23,7 +23,8 @@ KILL = ("faults=kill_rank", "faults.rank=1", "faults.at_step=26")
 
 def launch(folder, kind, *options, arguments=(), **expected):
     options += ("launch.threads_per_rank=1",)
-    return run_launch(folder, *options, script=JOB.name, arguments=[kind, *arguments], **expected)
+    arguments = kind, STOP_STEP, *arguments
+    return run_launch(folder, *options, script=JOB.name, arguments=arguments, **expected)
 
 
 def assert_ends_undisturbed(folder, kind):
@@ -72,7 +73,7 @@ def test_an_elastic_pipeline_loses_a_stage_and_goes_on_with_one_replica(tmp_path
 @pytest.mark.parametrize(("ranks", "stages"), [(4, 4), (2, 1)])
 def test_a_pipeline_resumes_with_other_stages(tmp_path, ranks, stages):
     unpack(STORED / "stages", tmp_path)
-    launch(tmp_path, "stages", f"--nproc-per-node={ranks}", arguments=["40", str(stages)])
+    launch(tmp_path, "stages", f"--nproc-per-node={ranks}", "--continue", arguments=[str(stages)])
     assert_whole_state_resumed(STORED / "stages", tmp_path)
 
 
