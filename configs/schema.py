@@ -190,7 +190,7 @@ class CheckpointConfig:
     deduplicate: bool = True  # replicated state is written once; False: once by each node
     verify: str = "always"  # what is read: always | sampled | off
     data_stage: int = 0  # above the saved run's: the data starts anew, all else resumes
-    override_hyperparameters: bool = False  # a resume takes the script's changed optimizer settings
+    override_hyperparameters: bool = False  # take changed optimizer settings, as --continue does
     mtbf_s: float = 0.0  # the job's mean time between failures; 0: by its size and history
     remote: str = ""  # URI of an object store: s3:// gs:// az:// hdfs:// file://; "": none
     remote_every_s: float | None = None  # None: 1800, or less on machines that may vanish

@@ -9,7 +9,7 @@ stall_timeout_s: 600.0  # a checkpoint is given up if no node makes progress thi
 deduplicate: true  # replicated state is written once; false: once by each node
 verify: always  # always | sampled | off
 data_stage: 0  # above the saved run's: the data starts anew, all else resumes
-override_hyperparameters: false  # a resume takes the script's changed optimizer settings
+override_hyperparameters: false  # a resume takes changed optimizer settings, as with --continue
 mtbf_s: 0.0  # the job's mean time between failures, for all intervals; 0: by its size and history
 remote: ""  # s3://bucket/prefix, gs://, az://, hdfs://, file://; "": no copies in an object store
 remote_every_s: null  # null: 1800, or less on machines that may vanish

@@ -4,7 +4,7 @@
 
     ftrain launch --local-nodes 4 examples/llama/pipeline.py --steps 100
     ftrain launch --local-nodes 4 recovery=checkfree faults=kill_node faults.node=2 \\
-        examples/llama/pipeline.py --steps 100
+        --run-dir ftrain-runs/checkfree examples/llama/pipeline.py --steps 100
 
 The first command protects the stages with parity.  The second kills a node, and rebuilds its stage
 from the two neighbours.

@@ -6,7 +6,8 @@ An ordinary PyTorch script plus one ``ftrain.Session``; the same file runs five 
     torchrun --nproc-per-node 2 examples/llama/train.py --preset 0.5m --steps 200
     ftrain launch --nproc-per-node 2 examples/llama/train.py --preset 0.5m --steps 200
     ftrain launch --replica-groups 3 examples/llama/train.py --preset 0.5m --steps 200
-    ftrain launch --replica-groups 2 diloco=streaming examples/llama/train.py --replicas diloco
+    ftrain launch --run-dir ftrain-runs/diloco --replica-groups 2 diloco=streaming \\
+        examples/llama/train.py --replicas diloco
 
 Under ``ftrain launch`` a rank that is killed resumes from memory at the step where it stood; with
 replica groups the others go on meanwhile.

@@ -219,7 +219,8 @@ class _LaunchParser:
         option(
             "--continue",
             action="store_true",
-            help="continue the newest saved run, with the script's new values",
+            help="continue the newest saved run, also with other arguments, code or data; without"
+            " one, start from step 0",
         )
         option(
             "--max-restarts",
