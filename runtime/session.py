@@ -111,7 +111,7 @@ class Session:
         batch_policy: for a step in which a group is lost.  "rescale": average over the others;
             "drop": discard the step; "constant": the others take over its batches.
         override_hyperparameters: on a resume, use the optimizer and scheduler settings that were
-            changed in the script.  By default such a launch is refused.
+            changed in the script.  By default such a launch is refused.  ``--continue`` implies it.
         config: settings for a run without ``ftrain launch``: the path of a YAML file, a mapping,
             or a list of overrides.  An object with ``state_dict`` is one of ``objects`` instead.
         objects: anything else with state, by name; modules (an EMA copy) are treated as models.

@@ -71,7 +71,7 @@ def report_unprotected_steps() -> None:
     """Called inside an early optimizer step that is in no Session's loop."""
     if is_protected():
         return
-    READS.stop_watching_variables()
+    READS.unwrap_for_steps()
     if _watching:
         notice(
             "--attach has found no trainer, and the program's optimizer steps get no snapshots. It "

@@ -120,7 +120,8 @@ def _by_name(
     groups: dict[str, tuple[list[str], list[str]]] = {}
     name = ""  # arguments before the first option
     for word, shown_word in zip(arguments, shown, strict=True):
-        found = ARGUMENT_NAME.match(word)
+        is_base64 = word.endswith("=") and bool(name) and len(groups[name][0]) == 1
+        found = None if is_base64 and not word.startswith("-") else ARGUMENT_NAME.match(word)
         name = found[0] if found else name
         compared, words = groups.setdefault(name, ([], []))
         compared += word.split("=", 1) if found else [word]

@@ -13,7 +13,8 @@ import time
 from collections.abc import Collection, Sequence
 
 from ftrain.comms.environment import variable
-from ftrain.runtime.script.guesses import Rules, is_near_now
+from ftrain.runtime.script.arguments import by_option
+from ftrain.runtime.script.guesses import Rules, is_credential, is_near_now
 
 MASK = "*"
 _RECENT_DAYS = range(-2, 2)  # from today, for any time zone
@@ -90,15 +91,19 @@ def differs_by_job_id(before: str, now: str, ids: Collection[str]) -> bool:
     return before != now and re.fullmatch(pattern, before) is not None
 
 
-def command_digests(arguments: Sequence[str]) -> tuple[str, str]:
-    """Return two digests of a script's arguments, to recognize the command after a requeue.
+def command_digests(arguments: Sequence[str]) -> tuple[str, ...]:
+    """Return digests of a script's arguments, to recognize the command after a requeue.
 
-    The first digest ignores this job's ids, which a requeue may change.  The second keeps them, in
-    case a setting only happens to equal a job id.  Both ignore time stamps and the values of
-    options such as hosts and ports.  Two commands are the same if they share a digest.
+    The first digest ignores this job's ids, which a requeue may change.  The second also ignores
+    credentials and this host's name.  The last keeps all of those, in case a setting only happens
+    to equal a job id.  All ignore time stamps and the values of options such as hosts and ports.
+    Two commands are the same if they share a digest.
     """
     text = _lasting_text(arguments)
-    return _digest(without_job_ids(text, job_ids())), _digest(text)
+    options = by_option(arguments).items()
+    public = [word for name, values in options for word in (name, *values[is_credential(name) :])]
+    texts = without_job_ids(text, job_ids()), lasting_text(_lasting_text(public)), text
+    return tuple(map(_digest, texts))
 
 
 def is_same_command(first: Collection[str], second: Collection[str]) -> bool:

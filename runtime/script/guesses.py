@@ -53,7 +53,7 @@ class Rules:
     # Manual: experiments.md, "Configuration files".
     CONFIGURATION_SUFFIXES = _names(
         """.yaml .yml .json .json5 .jsonnet .libsonnet .toml .ini .cfg .conf .gin .py .txt .jinja
-        .j2"""
+        .j2 .env"""
     )
 
     # The variables that describe the job or the machine, and are no inputs.  An array's task index
@@ -122,7 +122,7 @@ class Rules:
     TRAINING_FIELD = re.compile(
         r"drop|init|cache|loss|checkpoint|token_id|dtype|attn_impl|mask_|noise|jitter|smoothing"
         r"|output_|return_|problem_type|max_position|max_length|label|task_|runtime_config|torch_"
-        r"|target_|exclude_|modules_to_save"
+        r"|target_|exclude_|modules_to_save|inference_mode|generation|device|verbose|debug"
     )
 
     # The scale of a script's own LoRA layer, or of Megatron-Bridge's: its class and attribute.

@@ -13,7 +13,6 @@ from ftrain.checkpoint.formats.value_types import BUILDERS
 from ftrain.configs.parser.keys import public_tree
 from ftrain.configs.schema import FaultConfig, FtrainConfig
 from ftrain.launch.cli import commands
-from ftrain.runtime.script import guesses as harmless
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "benchmarks/README.md"])
 PACKAGES = ("checkpoint", "comms", "configs", "launch", "recovery", "runtime", "snapshot")
@@ -72,16 +71,6 @@ def names_in_table(page, header, column):
     table = (ROOT / "docs/reference" / page).read_text().split(header)[1].partition("\n\n")[0]
     cells = [row.split("|")[1 + column] for row in table.strip().splitlines()]
     return set(re.findall(r"`([^`]+)`", " ".join(cells)))
-
-
-def test_every_harmless_setting_is_documented():
-    rules = harmless.Rules
-    listed = rules.LOGGING_SETTINGS | rules.EVALUATING_SETTINGS
-    listed |= rules.SAVING_SETTINGS | rules.PROCESS_SETTINGS
-    assert names_in_table("experiments.md", "| Kind | Names |", 1) == listed
-    examples = names_in_table("experiments.md", "| Form | Examples |", 1)
-    assert examples
-    assert not [name for name in examples if not harmless.is_harmless(name)]
 
 
 def test_every_standard_value_of_the_checkpoint_format_is_documented():

@@ -538,9 +538,10 @@ DISK_SPACE = _optional(
 FINGERPRINTS = _optional(
     "fingerprints",
     "a launch does not notice other arguments, files, variables, weights or data",
-    "`Module.load_state_dict` and transformers' `from_pretrained`, to see which weights the script "
-    "has loaded. On rank 0: `open`, `os.rename` and `os.replace`, to see which configuration files "
-    "it reads and writes, and until the first step `os.environ`. Reads those files, the source, a "
+    "`Module.load_state_dict`, transformers' `from_pretrained` and safetensors' `load_file`, to "
+    "see which weights the script has loaded. On rank 0: `open`, `os.rename` and `os.replace`, to "
+    "see which configuration files it reads and writes, and until the first step `os.environ`, "
+    "`io.open_code` and importlib's `spec_from_file_location`. Reads those files, the source, a "
     "few elements of each weight, and the datasets",
 )
 CACHED = _optional(

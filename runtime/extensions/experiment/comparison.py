@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from dataclasses import replace as changed
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ from ftrain.runtime.extensions.experiment.facts import (
 )
 from ftrain.runtime.extensions.experiment.inputs import LaunchInputs, OtherInputs
 from ftrain.runtime.extensions.experiment.new_runs import ended_s
-from ftrain.runtime.extensions.experiment.outputs import Outputs
+from ftrain.runtime.extensions.experiment.outputs import Outputs, record_written
 from ftrain.runtime.extensions.experiment.place import add_outputs
 from ftrain.runtime.extensions.experiment.program import History, TrainerCall
 from ftrain.runtime.extensions.experiment.reads import READS
@@ -109,8 +110,19 @@ class Comparison:
     def _other_inputs(self, saved: Record, situation: Situation) -> OtherInputs | None:
         if situation.restart or self.inputs is None:
             return None
-        written = Outputs.read(self._directory).written
-        return self.inputs.compare(saved, replace(self.now, **self._of_loop), written)
+        return self.inputs.compare(saved, replace(self.now, **self._of_loop), self._written)
+
+    @cached_property
+    def _written(self) -> Mapping[str, str]:
+        """The files that the earlier launches have written."""
+        return Outputs.read(self._directory).written
+
+    @guarded(FINGERPRINTS)
+    def record_rewritten(self, directory: Path) -> None:
+        """This start ends without training: what its set-up has written is no edit either."""
+        if self._inputs is not None:
+            READS.on_write = None
+            record_written(directory, self._inputs.rewritten(self._written))
 
     @guarded(FINGERPRINTS)
     def _loads_own_checkpoint(self, saved: Record) -> bool:

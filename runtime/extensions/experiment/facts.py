@@ -314,8 +314,8 @@ class Facts:
     def may_differ_by_seed(self) -> bool:
         """Whether a start with the run's own seed might have the same inputs."""
         changes = self.changes
-        is_typed = changes.arguments or changes.folder is Folder.OTHER
-        return self.situation.other_seed and not (is_typed or (changes.edits and self.finished))
+        is_edited = changes.arguments or changes.edits or changes.folder is Folder.OTHER
+        return self.situation.other_seed and not is_edited
 
     @property
     def may_be_requeued(self) -> bool:

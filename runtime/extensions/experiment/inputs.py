@@ -5,6 +5,7 @@ The data and the loaded weights are inputs too, and have digests of their own.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
@@ -19,6 +20,7 @@ import xxhash
 
 from ftrain.comms.environment import RankEnvironment, current_environment, is_rank_variable
 from ftrain.comms.files.withheld import is_plain_value, reveal
+from ftrain.comms.host.process import process_age_s
 from ftrain.runtime.extensions.experiment.differences import (
     DIGEST,
     FILE,
@@ -85,11 +87,15 @@ def _options(words: Sequence[str], outputs: Collection[str]) -> dict[str, Input 
         paths = {*values} - {name}  # an option may be repeated
         return None if paths and all(map(is_output, paths)) else _input("\0".join(values))
 
-    return {
-        name: input_of(name, values)
-        for name, values in by_option(words).items()
-        if not (is_credential(name) or Rules.ADDRESS_OPTION.fullmatch(f"{name}="))
-    }
+    options = by_option(words)
+    for name in list(options):
+        if is_credential(name) or Rules.ADDRESS_OPTION.fullmatch(f"{name}="):
+            # Positional arguments may follow its value, or a flag of that name.
+            values = options.pop(name)
+            rest = values if values and is_configuration(values[0]) else values[1:]
+            if rest and name not in rest:
+                options[""] = [*options.get("", ()), *rest]
+    return {name: input_of(name, values) for name, values in options.items()}
 
 
 def _stored(options: Mapping[str, Input | None]) -> dict[str, Input]:
@@ -157,7 +163,8 @@ class LaunchInputs:
         self._read_s = time.time()
         began_s = context and self._read_s - (time.monotonic_ns() - context.start_ns) / 1e9
         self._ftrains = [os.path.abspath(one) for one in (environment.run_dir, directory)]
-        self._environment = current_environment()
+        # What the script itself has put there, such as a tracker's run id, is no input.
+        self._environment = READS.environment or current_environment()
         self._sources = Sources(began_s or None)
         self._roots = self._sources.script_folder, os.getcwd()
         READS.watch_files()
@@ -165,9 +172,17 @@ class LaunchInputs:
             if word.startswith("@"):  # argparse's fromfile_prefix_chars
                 READS.note_read(os.path.abspath(word[1:]))
         if not READS.sees_set_up:
-            READS.files.clear()  # a notebook's next cell reads them again
-            for path in filter(is_configuration, self._named_files()):
-                READS.note_read(path)
+            self._note_named_files()
+
+    def _note_named_files(self) -> None:
+        # A notebook's user edits files while the process runs.  A script writes them itself.
+        is_script = self._sources.script and not READS.files
+        began_s = time.time() - process_age_s() if is_script else math.inf
+        READS.files.clear()
+        for path in filter(is_configuration, self._named_files()):
+            if _changed_s(path) > began_s:
+                READS.written.add(path)
+            READS.note_read(path)
 
     def _named_files(self) -> Iterator[str]:
         """The files that the set-up has probably read, if ftrain was not there to see it."""
@@ -191,7 +206,7 @@ class LaunchInputs:
     def _files(self) -> dict[str, str]:
         """The paths of the configuration files that were read, by their names."""
         paths = (path for path in list(READS.files) if not _is_inside(path, self._ftrains))
-        return {self.name_of(path): path for path in paths}
+        return {self.name_of(path): path for path in paths if not self._sources.has(path)}
 
     def _variable(self, name: str) -> Input:
         return _input(self._environment[name]) if name in self._environment else _UNSET
@@ -226,6 +241,15 @@ class LaunchInputs:
         folders = self._folders(self._files())
         paths = (path for path in list(READS.written) if os.path.dirname(path) in folders)
         return {self.name_of(path): path for path in paths}
+
+    def rewritten(self, written: Mapping[str, str]) -> dict[str, str]:
+        """The new digests of the files that were still as earlier launches had ``written``."""
+        return {
+            name: found.text
+            for name, path in self.written().items()
+            if name in written and (found := digest_file(path))
+            if path not in READS.files or written[name] in ("", READS.files[path].text)
+        }
 
     def _folders(self, names: Iterable[str]) -> set[str]:
         """The folders in which a new file may be an optional configuration of the user's."""

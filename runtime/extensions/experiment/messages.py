@@ -12,7 +12,7 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.unchecked import unchecked_note
 from ftrain.runtime.extensions.experiment.facts import Facts, Limit, OtherWeights
 from ftrain.runtime.extensions.experiment.records import Record
-from ftrain.runtime.extensions.experiment.rules import UNCLEAR
+from ftrain.runtime.extensions.experiment.rules import FINISHED_OTHERWISE, UNCLEAR
 from ftrain.runtime.extensions.experiment.wording import although, what_differs, worth_naming
 
 COMPLETE = "that training is complete, so it would only return that result"
@@ -76,7 +76,7 @@ def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: 
         purpose = "start a new run from what the trainer loads"
         go_on = _how_to(environment, "continue that run without the load", *named)
     elif facts.has_no_step_for_edit:
-        go_on = "\n  To train on, raise the limit."
+        go_on = "\n  To train on, raise the limit, and continue that run."
         go_on += _how_to(environment, "get that run's state all the same", *named)
     else:
         options = ("--continue",) if newest else named
@@ -137,7 +137,10 @@ def why_new(facts: Facts, reason: str) -> str:
     """The ``reason`` of the rule that starts a new run, with the differences that it is about."""
     text = reason.replace("{run}", facts.record.name)
     differs = "" if facts.asks_new else what_differs(facts)
-    return f"{text}: {differs}" if differs else text
+    text = f"{text}: {differs}" if differs else text
+    if reason == FINISHED_OTHERWISE and facts.changes.limit is Limit.HIGHER:
+        text += f". To train that run on instead, launch with launch.run={facts.record.number}"
+    return text
 
 
 def report_of(environment: RankEnvironment, record: Record, *, is_new: bool) -> ChoiceReport:

@@ -518,6 +518,7 @@ class Experiment(Owner):
     def _start_again(self, request: StartRequest, histories: bytes = b"") -> NoReturn:
         link = launcher()
         assert link is not None
+        self.comparison.record_rewritten(self.claimed_directory())
         run = "a new run" if request.reason else "an earlier run"
         error = NewStartError(f"running the script again, for {run}", request)
         if self.histories is not None:
@@ -542,7 +543,8 @@ class Experiment(Owner):
         if self._own is not None:  # for the restart check
             facts = self.comparison.facts(self._own.number)
             changes = facts.changes
-            names = [one.name for one in (*changes.arguments, *changes.values, *changes.edits)]
+            names = [one.name for one in (*changes.values, *changes.edits)]
+            names += ["the command"] * bool(changes.arguments)
             # In a restart only the samples count: an attribute may be of the process.
             if (changes.data or changes.content) and not facts.situation.restart:
                 names.append("the dataset")
@@ -620,6 +622,7 @@ class Experiment(Owner):
     def refuse(self, text: str) -> NoReturn:
         """Raise LaunchRefusedError, and leave the saved experiment's files as they were."""
         self._unconfirmed = None
+        self.comparison.record_rewritten(self.claimed_directory())
         if self.histories is not None:
             self.histories.put_back()
         raise LaunchRefusedError(self._for_stderr(text))

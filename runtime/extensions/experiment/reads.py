@@ -7,8 +7,10 @@ It also notes the files that the script writes, so that a run's own logs and cac
 from __future__ import annotations
 
 import builtins
+import importlib.util
 import io
 import os
+import re
 import stat
 import sys
 from collections.abc import Callable, Sequence
@@ -18,7 +20,7 @@ from typing import Any
 
 import xxhash
 
-from ftrain.comms.environment import watch_environment
+from ftrain.comms.environment import current_environment, watch_environment
 from ftrain.comms.host.source_files import is_own_file
 from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.patches import Patches, WatchedBuiltin
@@ -30,6 +32,8 @@ from ftrain.runtime.script.guesses import Rules, is_credential
 FILES_MAX = 512  # of each kind: a dataset may have a small file for each sample
 _BYTES_MAX = 64 << 20  # of a larger file, only so much and its size count
 _TEXT_BYTES_MAX = 1 << 18  # a larger file is not searched for job ids and times
+# A line with one setting, in YAML, JSON, TOML and their like.
+_ENTRY = re.compile(r"""^[ \t"']*([\w.-]+)["' ]*[:=] *["']?[^\s,]*,? *$""", re.MULTILINE)
 _MAPPING_FILES = ("<frozen os>", "<frozen _collections_abc>", os.__file__)
 _FRAMES_TO_READER = 3  # from _note_variable, through its guard and the wrapper
 
@@ -52,14 +56,20 @@ def digest_file(path: str) -> Input | None:
     if content is None:
         return None
     is_text = len(content) <= _TEXT_BYTES_MAX
-    lasting = lasting_text(content.decode("latin-1")).encode("latin-1") if is_text else content
+    lasting = _lasting_content(content) if is_text else content
     return Input(xxhash.xxh32_hexdigest(content), xxhash.xxh32_hexdigest(lasting))
+
+
+def _lasting_content(content: bytes) -> bytes:
+    text = content.decode("latin-1")
+    text = _ENTRY.sub(lambda entry: "" if is_credential(entry[1]) else entry[0], text)
+    return lasting_text(text).encode("latin-1")
 
 
 def is_configuration(path: str) -> bool:
     """Whether a file of this name holds settings, and no credentials."""
-    stem, suffix = os.path.splitext(os.path.basename(path))
-    return suffix in Rules.CONFIGURATION_SUFFIXES and not is_credential(stem)
+    stem, dot, suffix = os.path.basename(path).rpartition(".")
+    return dot + suffix in Rules.CONFIGURATION_SUFFIXES and not is_credential(stem)
 
 
 def _is_hidden(path: str) -> bool:
@@ -73,15 +83,16 @@ class Reads:
     """What this process has read and written so far.  Paths are absolute."""
 
     def __init__(self) -> None:
-        self._opens = Patches(FINGERPRINTS)
-        self._environment = Patches(FINGERPRINTS)
+        self._of_process = Patches(FINGERPRINTS)
+        self._of_set_up = Patches(FINGERPRINTS)
         self.forget()
 
     def forget(self) -> None:
         """Undo the wrappers, and drop what was noted."""
-        self._environment.close()
-        self._opens.close()
+        self._of_set_up.close()
+        self._of_process.close()
         self.arguments: tuple[str, ...] | None = None  # as launched, whatever the script changes
+        self.environment: dict[str, str] | None = None  # likewise
         self.files: dict[str, Input] = {}  # as they were when they were first read
         self.checkpoints: set[str] = set()  # files of weights
         self.variables: set[str] = set()
@@ -97,6 +108,7 @@ class Reads:
         self.arguments = tuple(arguments)
         if watches:
             self.sees_set_up = True
+            self.environment = current_environment()
             self.watch_files()
             self.begin_set_up()
 
@@ -108,24 +120,34 @@ class Reads:
         opener = WatchedBuiltin(io, "open", self._note_open, after=True)
         for module in (io, builtins):
             if module.open is opener.__wrapped__:
-                self._opens.replace(module, "open", opener)
+                self._of_process.replace(module, "open", opener)
         for name in ("rename", "replace"):
-            self._opens.replace(os, name, WatchedBuiltin(os, name, self._note_rename, after=True))
+            self._of_process.replace(
+                os, name, WatchedBuiltin(os, name, self._note_rename, after=True)
+            )
 
     def begin_set_up(self) -> None:
         """The script sets up a Session or trainer from now on."""
         if self.sees_set_up and not self._in_set_up:
             self._in_set_up = True
-            self._environment.enter_context(watch_environment(self._note_variable))
+            self._of_set_up.enter_context(watch_environment(self._note_variable))
+            # These run a file that does not become one of sys.modules.
+            for module, name, note in (
+                (io, "open_code", self._note_open),
+                (importlib.util, "spec_from_file_location", self._note_module),
+            ):
+                self._of_set_up.replace(
+                    module, name, WatchedBuiltin(module, name, note, after=True)
+                )
 
     def end_set_up(self) -> None:
         """Training begins.  What the steps read is data, or the run's own."""
         self._in_set_up = False
-        self.stop_watching_variables()
+        self.unwrap_for_steps()
 
-    def stop_watching_variables(self) -> None:
-        """The script trains, and its steps may read variables often."""
-        self._environment.close()
+    def unwrap_for_steps(self) -> None:
+        """The script trains: undo the wrappers that only a set-up needs."""
+        self._of_set_up.close()
 
     def note_read(self, path: str) -> None:
         """The set-up reads this configuration file."""
@@ -135,8 +157,13 @@ class Reads:
         if (found := digest_file(path)) is not None:
             self.files[path] = found
 
+    def note_checkpoint(self, path: str | os.PathLike[str]) -> None:
+        """The script reads this file of weights."""
+        if self._in_set_up and len(self.checkpoints) < FILES_MAX:
+            self.checkpoints.add(os.path.abspath(path))
+
     @guarded(FINGERPRINTS)
-    def _note_open(self, file: Any, mode: str = "r", *_: Any, **__: Any) -> None:
+    def _note_open(self, file: Any = None, mode: str = "r", *_: Any, **__: Any) -> None:
         is_read = "r" in mode and "+" not in mode
         if (is_read and not self._in_set_up) or not isinstance(file, str | bytes | os.PathLike):
             return
@@ -145,8 +172,12 @@ class Reads:
             self._note_write(name)
         elif is_configuration(name):
             self.note_read(os.path.abspath(name))
-        elif Path(name).suffix in Rules.WEIGHTS_SUFFIXES and len(self.checkpoints) < FILES_MAX:
-            self.checkpoints.add(os.path.abspath(name))
+        elif Path(name).suffix in Rules.WEIGHTS_SUFFIXES:
+            self.note_checkpoint(name)
+
+    @guarded(FINGERPRINTS)
+    def _note_module(self, name: str, location: Any = None, **_: Any) -> None:
+        self._note_open(location)
 
     @guarded(FINGERPRINTS)
     def _note_rename(self, src: Any, dst: Any, **_: Any) -> None:

@@ -160,7 +160,7 @@ def _distance(facts: Facts) -> tuple[bool, ...]:
     """The same inputs, or else the same folder.  Of equally near runs, the newest is taken."""
     return (
         not facts.has_same_inputs,
-        not facts.may_differ_by_seed,
+        not (facts.has_same_inputs or facts.may_differ_by_seed),
         facts.changes.folder is Folder.OTHER,
         not facts.is_in_place,
     )

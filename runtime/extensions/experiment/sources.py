@@ -79,6 +79,10 @@ class Sources:
         path = _file_of("__main__")
         return next((name for name, one in self._paths.items() if one == path), "")
 
+    def has(self, path: str) -> bool:
+        """Whether this file is one of them."""
+        return path in self._paths.values()
+
     def update(self) -> bool:
         """Add the modules that were imported since the last call; whether there are any."""
         if len(sys.modules) == self._module_count:

@@ -17,6 +17,7 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.base.patching.switches import guarded, is_on
 from ftrain.runtime.extensions.experiment.facts import Origin, OtherWeights
+from ftrain.runtime.extensions.experiment.reads import READS
 from ftrain.runtime.state.loading.owner import ReadSaved
 from ftrain.runtime.state.training_state import TrainingState
 from ftrain.runtime.state.values.samples import Sample
@@ -53,12 +54,20 @@ def watch_loads() -> None:
         _note_loaded(model, lambda _, parameter: getattr(parameter, _HF_LOADED, False))
         return result
 
+    def load_file(load: Callable[..., Any], filename: Any, *args: Any, **kwargs: Any) -> Any:
+        READS.note_checkpoint(filename)  # native code opens it
+        return load(filename, *args, **kwargs)
+
+    def watch_safetensors(module: ModuleType) -> None:
+        _patches.wrap(module, "load_file", load_file)
+
     def watch_transformers(module: ModuleType) -> None:
         _patches.wrap(module.PreTrainedModel, "from_pretrained", from_pretrained)
 
     _patches.close()  # a warm spare runs the script again
     _patches.wrap(torch.nn.Module, "load_state_dict", load_state_dict)
     _patches.when_imported("transformers.modeling_utils", watch_transformers)
+    _patches.when_imported("safetensors.torch", watch_safetensors)
 
 
 def were_loaded(parameters: Collection[torch.Tensor]) -> bool:

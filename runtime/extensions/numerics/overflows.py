@@ -30,8 +30,7 @@ _SCALER_EVENTS = "step_began", "before_snapshot", "numerics_error"
 _ADVICE = (
     "The last checkpoint from before that step, if there is one, is kept, and `ftrain checkpoints "
     "list {run}` shows it. Stop the job, and go back with `ftrain checkpoints rollback {run} --step"
-    " N`. Then use bfloat16, fix the data, or lower the learning rate, which takes effect with "
-    "checkpoint.override_hyperparameters=true"
+    " N`. Then use bfloat16, fix the data, or lower the learning rate, and launch with --continue"
 )
 
 

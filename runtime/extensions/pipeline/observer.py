@@ -31,7 +31,7 @@ class _PipelineObserver(StepObserver):
         self._page[Word.REBUILD_WEIGHT] = round(self._stage.first_weight * WEIGHT_ONE)
         if self._generation.rebuilds and self._run.finished:
             self._lifecycle.warn(
-                "no step is left to train the rebuilt stage: raise total_steps and resume"
+                "no step is left to train the rebuilt stage: raise total_steps, and add --continue"
             )
 
     def optimizer_called(self, optimizer: Optimizer) -> None:

@@ -58,8 +58,8 @@ class DatasetWatch:
             note(
                 f"the dataset {change}. Training continues at the saved position, so samples may "
                 "be repeated or left out. To keep the weights and start the data anew, launch with "
-                f"checkpoint.data_stage={stage + 1}. If the data should be the same, seed whatever "
-                "splits or shuffles it"
+                f"--continue checkpoint.data_stage={stage + 1}. If the data should be the same, "
+                "seed whatever splits or shuffles it"
             )
         self.has_changed = bool(change and saved)
         position.dataset_changed = bool(change)

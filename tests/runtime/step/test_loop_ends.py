@@ -176,6 +176,11 @@ def plain(tmp_path_factory):
 
 
 def run(folder, loop, limit, session=SESSION):
+    if (last := folder / "limit").exists() and last.read_text() != str(limit):
+        session = session.replace(
+            '"launch.run_dir=run"', '"launch.run_dir=run", "launch.run=continue"'
+        )
+    last.write_text(str(limit))
     (folder / "job.py").write_text(HEAD + session + loop)
     return python(folder, str(folder / "job.py"), str(limit))
 
