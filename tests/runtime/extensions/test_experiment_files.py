@@ -2,6 +2,7 @@
 
 import builtins
 import logging
+import os
 import random
 import shutil
 import time
@@ -14,7 +15,12 @@ from ftrain.comms.protocol.messages import FailureKind, RankFailure, StartReques
 from ftrain.recovery.protocol.membership.records import MembershipHard, grant_new_start
 from ftrain.recovery.protocol.membership.roster import Trouble
 from ftrain.runtime.extensions.experiment import records
-from ftrain.runtime.extensions.experiment.outputs import Outputs, forget_output, record_output
+from ftrain.runtime.extensions.experiment.outputs import (
+    Outputs,
+    forget_output,
+    has_results,
+    record_output,
+)
 from ftrain.runtime.extensions.trackers.earlier_files import EarlierFiles
 from ftrain.runtime.extensions.trackers.experiments import Experiments, decode
 
@@ -65,6 +71,39 @@ def test_a_script_has_not_ended_while_its_newest_trainer_is_unfinished(output, t
     forget_output(tmp_path, 2)
     record_output(tmp_path, 1, str(output), 0, script_ended=True)
     assert not Outputs.read(tmp_path).script_ended
+
+
+@pytest.mark.parametrize(
+    ("name", "in_own_folder", "in_working_directory"),
+    [
+        ("model.pt", True, True),
+        ("metrics.json", True, False),
+        ("checkpoint-4/model.safetensors", True, False),
+        ("checkpoint-4/config.json", False, False),
+        ("lightning_logs/version_0/checkpoints/last.ckpt", False, False),
+        ("train.log", False, False),
+        (".lock", False, False),
+    ],
+)
+def test_which_files_a_new_run_might_overwrite(
+    tmp_path, monkeypatch, name, in_own_folder, in_working_directory
+):
+    path = tmp_path / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.touch()
+    os.utime(path, (100, 100))
+    assert has_results(str(tmp_path), 90, 110) == in_own_folder
+    assert not has_results(str(tmp_path), 110, 120)  # from before the run
+    assert not has_results(str(tmp_path), 80, 90)  # from this launch's set-up
+    monkeypatch.chdir(tmp_path)
+    assert has_results(str(tmp_path), 90, 110) == in_working_directory
+
+
+def test_a_sessions_output_may_be_one_file(tmp_path):
+    path = str(tmp_path / "scores.csv")
+    assert not has_results(path, 0, time.time() + 9)
+    Path(path).touch()
+    assert has_results(path, 0, time.time() + 9)
 
 
 def test_the_records_of_a_long_sweep_stay_small():

@@ -19,6 +19,7 @@ from ftrain.checkpoint.tensors import StateTensor
 from ftrain.runtime.extensions.experiment import weights
 from ftrain.runtime.extensions.experiment.changes import changes_of
 from ftrain.runtime.extensions.experiment.facts import Situation
+from ftrain.runtime.extensions.experiment.inputs import OtherInputs
 from ftrain.runtime.extensions.experiment.place import loop_variables
 from ftrain.runtime.extensions.experiment.records import Identity, Record, read_trainers
 from ftrain.runtime.integrations.attach import connect, forget_attached
@@ -28,6 +29,8 @@ from ftrain.runtime.state.data.dataset_summary import describe_sources
 from ftrain.runtime.state.optimizers.overrides import module_overrides
 
 pytestmark = pytest.mark.slow
+
+CONTINUE = ["launch.run=continue"]
 
 
 @pytest.fixture(autouse=True)
@@ -115,7 +118,7 @@ def test_weights_that_training_freezes_are_no_base_model(capsys):
     first = train(model := build(head=1.0), each_step=freeze)
     resumed = build(head=2.0)
     resumed[1].bias.requires_grad_(False).add_(1)
-    train(resumed, steps=8)
+    train(resumed, steps=8, config=CONTINUE)
     assert torch.equal(resumed[1].bias, first[1].bias)
     assert "replace other ones" not in capsys.readouterr().err
 
@@ -128,11 +131,11 @@ def test_a_script_may_load_its_own_later_weights_and_their_average(capsys):
 
     model, ema, saved = build(head=1.0), build(head=1.0).requires_grad_(False), []
     final = train(model, each_step=average, ema=ema).state_dict(), ema.state_dict()
-    for states, steps in ((final, 4), (saved, 8)):
+    for states, steps, config in ((final, 4, ()), (saved, 8, CONTINUE)):
         model, ema = build(), build().requires_grad_(False)
         model.load_state_dict(states[0])
         ema.load_state_dict(states[1])
-        train(model, steps=steps, each_step=average, ema=ema)
+        train(model, steps=steps, each_step=average, config=config, ema=ema)
     assert "replace other ones" not in capsys.readouterr().err
 
 
@@ -145,7 +148,9 @@ def test_a_complete_run_is_not_the_result_of_another_experiment(limit, head, dat
     with pytest.raises(ftrain.StateError, match=f"is complete.*\n.*: the {what}"):
         train(build(head=head), data, **limit)
     assert equal(train(build(head=1.0), **limit), first)
-    longer = train(build(head=head), data, steps=8, epochs=2)  # a deliberate change
+    with pytest.raises(ftrain.StateError, match=f"or another one.*\n.*; the {what}"):
+        train(build(head=head), data, steps=8, epochs=2)
+    longer = train(build(head=head), data, steps=8, epochs=2, config=CONTINUE)
     assert equal(train(build(head=head), data, steps=8, epochs=2), longer)
 
 
@@ -290,7 +295,7 @@ def test_a_trainer_that_has_left_out_its_own_checkpoint_does_not_start_over():
 def test_a_dataset_that_the_ranks_divide_is_the_same_on_more_ranks():
     def has_changed(samples, world_size):
         now = Identity(data={"samples": samples, "digest": "b"}, world_size=world_size)
-        return bool(changes_of(Record(identity=saved), now, Situation()).data)
+        return bool(changes_of(Record(identity=saved), now, Situation(), OtherInputs()).data)
 
     saved = Identity(data={"samples": 101, "digest": "a"}, world_size=2)
     assert [has_changed(*one) for one in ((51, 4), (101, 4), (101, 2))] == [False, True, True]

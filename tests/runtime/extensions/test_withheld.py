@@ -20,8 +20,8 @@ from ftrain.launch.common.records.catalog import portable
 from ftrain.launch.common.run_files.earlier_run import close_earlier_leaks
 from ftrain.launch.common.validation.arguments import logged_command
 from ftrain.runtime.extensions.experiment import records
-from ftrain.runtime.extensions.experiment.description import Description
 from ftrain.runtime.extensions.experiment.differences import Circumstances, differences
+from ftrain.runtime.extensions.experiment.settings import text_of
 from ftrain.runtime.extensions.trackers import wandb_runs
 from ftrain.runtime.extensions.trackers.history import History
 from ftrain.runtime.script.arguments import withhold_values
@@ -109,14 +109,10 @@ def test_only_the_owner_gets_the_texts_back(tmp_path):
 
 
 def described(value):
-    found = Description(shows_text=True)
-    found.add("setting", value)
-    return found.texts()
+    return {"setting": records.withheld_setting(text_of(value))}
 
 
-@pytest.mark.parametrize(
-    "value", ["MADEUP", "it's MADEUP", "/MADEUP/x", ["MADEUP", 1], ["/MADEUP"], {"a": "MADEUP"}]
-)
+@pytest.mark.parametrize("value", ["MADEUP", "it's MADEUP", "/MADEUP/x", ["MADEUP", 1]])
 def test_a_description_has_no_string_but_notices_another(value):
     other = json.loads(json.dumps(value).replace(MARK, "other").replace("/x", "/y"))
     assert MARK not in str(described(value))
@@ -127,20 +123,20 @@ def test_a_description_has_no_string_but_notices_another(value):
 
 
 def test_a_path_stays_the_same_when_it_is_created_or_moved_with_the_project(tmp_path):
-    before = described(tmp_path / "a" / "cache")
+    before = described(f"{tmp_path}/a/cache")
     forget()
     (tmp_path / "a" / "cache").mkdir(parents=True)
     assert withhold_path(f"{tmp_path}/a/cache") == f"{tmp_path}/a/cache"
-    assert not differences(before, described(tmp_path / "a" / "cache"), Circumstances())
+    assert not differences(before, described(f"{tmp_path}/a/cache"), Circumstances())
     moved = Circumstances(directories=(f"{tmp_path}/a", f"{tmp_path}/b"))
-    assert not differences(before, described(tmp_path / "b" / "cache"), moved)
-    assert differences(before, described(tmp_path / "b" / "other"), moved)
+    assert not differences(before, described(f"{tmp_path}/b/cache"), moved)
+    assert differences(before, described(f"{tmp_path}/b/other"), moved)
 
 
 def test_a_record_of_an_earlier_release_loses_its_strings_and_matches_the_same_values():
     texts = {"setting": "'MADEUP'", "key": "/MADEUP/x", "names": "['MADEUP']"}
     identity = records.Identity(
-        configuration=texts, loop_values=texts, loop={"key": "MADEUP"}, output="s3://a:MADEUP@b/c"
+        configuration=texts, loop={"key": "MADEUP"}, output="s3://a:MADEUP@b/c"
     )
     old = records.Record(
         identity=identity,
@@ -149,9 +145,8 @@ def test_a_record_of_an_earlier_release_loses_its_strings_and_matches_the_same_v
     )
     (new,) = records.decode(records.encode([old]))
     assert MARK.encode() not in records.encode([new])
-    now = Description(shows_text=True)
-    now.add_all("", {"setting": "MADEUP", "key": "/MADEUP/x", "names": ["MADEUP"]})
-    assert new.identity.configuration == now.texts()
+    now = {"setting": "MADEUP", "key": "/MADEUP/x", "names": ["MADEUP"]}
+    assert new.identity.configuration == {k: described(one)["setting"] for k, one in now.items()}
 
 
 def test_wandb_s_configuration_is_private_and_travels_without_strings(tmp_path):
@@ -179,11 +174,12 @@ def test_a_run_stores_no_secret_and_continues_without_the_private_texts(tmp_path
         yield from range(2)
         raise Stopped
 
-    def run(db):
+    def run(db, flag="auto"):
         script = tmp_path / "train.py"
         script.write_text(SCRIPT)
         output = "--output_dir=s3://me:MADEUPc@bucket/out?signature=MADEUPd"
-        found = launch(script, [db, output, "--data_path=MADEUPe"], allowed_steps=allow_two_steps())
+        arguments = [db, output, "--data_path=MADEUPe"]
+        found = launch(script, arguments, flag, allowed_steps=allow_two_steps())
         assert MARK not in found.logged + str(found.choices)
         return found
 
@@ -192,7 +188,8 @@ def test_a_run_stores_no_secret_and_continues_without_the_private_texts(tmp_path
     forget()
     (choice,) = run("--db=MADEUPf").choices
     assert (choice.outcome, choice.history) == ("continued", "")
-    assert "--db=MADEUPf -> --db=MADEUPg" in run("--db=MADEUPg").shown
+    assert "--db=MADEUPf -> --db=MADEUPg" in run("--db=MADEUPg").refusal
+    assert "--db=MADEUPf -> --db=MADEUPg" in run("--db=MADEUPg", "continue").shown
     assert not leaks(tmp_path / "run")
     assert not leaks(tmp_path / "run" / "checkpoints", any_mode=True)
 

@@ -7,7 +7,9 @@ import pytest
 import torch
 
 from ftrain.runtime.extensions.experiment.changes import changes_of
+from ftrain.runtime.extensions.experiment.differences import Difference
 from ftrain.runtime.extensions.experiment.facts import Facts, Situation
+from ftrain.runtime.extensions.experiment.inputs import OtherInputs
 from ftrain.runtime.extensions.experiment.records import Identity, OwnCheckpoint, Record
 from ftrain.runtime.extensions.experiment.rules import OTHER, OWN, REFUSED, decide
 from ftrain.runtime.integrations.megatron.tracker import tracked
@@ -36,11 +38,16 @@ def set_back_by_text(folder):
 
 
 def verdicts(folder, seen, **situation):
-    """For the same command and for a changed one, when the run is at step 12."""
+    """For the same command, and for a changed one with --continue.  The run is at step 12."""
     record, known = Record(identity=Identity(), own_checkpoint=seen), {"is_newest": True}
     known |= {"own_checkpoint": tracked(str(folder)), "own_step": 12, **situation}
-    now, situations = Identity(), (Situation(same_command=one, **known) for one in (True, False))
-    facts = (Facts(record, now, changes_of(record, now, one), one) for one in situations)
+    typed = OtherInputs(arguments=(Difference("--log-interval", "1", "2"),))
+    launches = (
+        (Situation(**known), OtherInputs()),
+        (Situation(**{"run": "continue"} | known), typed),
+    )
+    now = Identity()
+    facts = (Facts(record, now, changes_of(record, now, *one), one[0]) for one in launches)
     return tuple(decide(one).verdict for one in facts)
 
 

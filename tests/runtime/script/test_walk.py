@@ -1,8 +1,12 @@
 """A walk visits objects in a fixed order, and stops where its budget says."""
 
+import ast
+import inspect
+
 import pytest
 
 from ftrain.runtime.script.budget import Budget
+from ftrain.runtime.script.syntax import nodes_in
 from ftrain.runtime.script.walk import Walk
 
 # Each node's children.  "d" has two parents, and "e" leads back to the root.
@@ -41,3 +45,9 @@ def test_a_walk_that_goes_no_deeper_finishes_its_level():
         if node == "b":
             walk.go_no_deeper()
     assert visited == "abc"
+
+
+def test_the_fast_walk_of_a_syntax_tree_leaves_out_only_operators_and_contexts():
+    tree = ast.parse(inspect.getsource(inspect) + "match x:\n case [None]: 0")
+    leaves = ast.expr_context | ast.operator | ast.boolop | ast.unaryop | ast.cmpop
+    assert nodes_in(tree) == [one for one in ast.walk(tree) if not isinstance(one, leaves)]
