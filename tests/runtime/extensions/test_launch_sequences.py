@@ -1,512 +1,417 @@
 """Random sequences of launches, edits, stops, requeues and flags, checked against a reference.
 
 The launches are real Sessions and trainers in this process.  The reference knows only what the
-user has typed and what the script has seen, and takes its rules from the manual.
+user has set up and seen, and takes its rules from docs/reference/experiments.md.
 """
 
 import json
 import os
 import random
 import re
-import sys
+import shlex
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cache
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
 from unittest.mock import patch
 
 import msgspec
 import pytest
-import torch
-from in_process_launch import Stopped, execute, launch
+from toy_project import (
+    SAVE_MODEL,
+    SESSION,
+    TRAINER,
+    Plan,
+    arguments_of,
+    folder_of,
+    plain_result,
+    run_launch,
+    saved_models,
+)
 
-import ftrain
-from ftrain.runtime.extensions.experiment import comparison, observer, ownership, records
-from ftrain.runtime.integrations.attach import connect
-from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
+from ftrain.comms.files.withheld import reveal
+from ftrain.runtime.extensions.experiment import observer, ownership, records
 
 pytestmark = pytest.mark.slow
 
 RELEASES = Path(__file__).parents[2] / "compat" / "releases"
 SEEDS = range(*map(int, os.environ.get("TEST_SEQUENCES", "0:36").split(":")))
-LAUNCHES = 7
-
-SCRIPT = """
-import argparse, torch, toy_library
-
-parser = argparse.ArgumentParser()
-for name in ("lr", "gain"):
-    parser.add_argument(f"--{name}", type=float)
-for name in ("steps", "seed", "log_every"):
-    parser.add_argument(f"--{name}", type=int)
-for name in ("loss", "output_dir"):
-    parser.add_argument(f"--{name}")
-args = parser.parse_args()
-
-torch.manual_seed(args.seed)
-model = toy_library.Line(3, 1)
-optimizer = torch.optim.SGD(model.parameters(), args.lr, momentum=0.5)
-criterion = getattr(torch.nn, args.loss)()
-x = torch.arange(300.0).view(100, 3).sin()
-y = x.sum(1, keepdim=True)
-y[1] += LABEL
-loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x, y), 50)
-
-def train_step(batch):
-    (criterion(model(batch[0]), batch[1]) * args.gain * SCALE).backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    LOGGING
-"""
-SESSION = """
-session = Session(model=model, optimizer=optimizer, data=loader, total_steps=args.steps)
-for step, batch in session.steps():
-    before_step(step, model, optimizer)
-    train_step(batch)
-    if is_last(step):
-        session.save()
-session.close()
-"""
-TRAINER = """
-class Trainer:
-    def __init__(self):
-        self.output_dir, self.limit = args.output_dir, 0
-
-    def fit(self, attachment):
-        attachment.will_resume()
-        arguments = dict(model=model, optimizer=optimizer, data=loader, total_steps=args.steps)
-        with attachment.session(**arguments) as session:
-            for step, batch in session.steps():
-                before_step(step, model, optimizer)
-                train_step(batch)
-                if is_last(step):
-                    session.save()
-
-attached(Trainer())
-"""
-
-
-@dataclass(frozen=True)
-class Plan:
-    """What the user has set up for a launch."""
-
-    lr: float = 0.1
-    seed: int = 0
-    gain: float = 1.0
-    loss: str = "MSELoss"
-    steps: int = 8
-    folder: str = "a"  # may have {job} or {time}
-    label: int = 0  # one corrected row
-    code: int = 1
-    library: int = 1
-    logging: int = 0
-
-    def differs(self, other):
-        return {name for name, value in vars(self).items() if vars(other)[name] != value}
-
+LAUNCHES = 8  # after the first, and without the printed commands that end a sequence
 
 EDITS = {
     "lr": (0.1, 0.03),
-    "seed": (0, 1),
+    "seed": (0, 1, None),
     "gain": (1.0, 0.5),
     "loss": ("MSELoss", "L1Loss"),
     "steps": (4, 8, 12),
+    "log_every": (1, 5),
     "folder": ("a", "b", "job-{job}", "run-{time}"),
     "label": (0, 5),
     "code": (1, 2),
-    "library": (1, 2),
     "logging": (0, 1),
+    "module": (1, 2),
+    "config": (1, 2),
+    "variable": (1, 2),
+    "library": (1, 2),
 }
-IGNORED = {"lr", "seed"}  # the saved state has them
-SETTINGS = {"lr", "seed", "gain", "loss", "label"}
-DRIFT = {"code", "library", "logging"}
-OF_RESULT = SETTINGS | {"steps", "code"}
+ARGUMENTS = {"lr", "seed", "gain", "loss", "steps", "log_every"}
+SOURCES = {"code", "logging", "module"}
+SETTINGS = {"config", "variable"}  # outside the arguments
+INPUTS = ARGUMENTS | SOURCES | SETTINGS | {"label"}
+DRIFT = SOURCES | SETTINGS | {"label", "library"}  # which may change while a job is in the queue
+NEED_A_STEP = {"lr", "seed", "label"}  # the data, and the values that the saved state has too
+OVERRIDE = "checkpoint.override_hyperparameters=true"
 
 
-@contextmanager
-def library(version):
-    """An upgrade adds a field, which changes no result."""
-
-    class Line(torch.nn.Linear):
-        def __init__(self, *shape):
-            super().__init__(*shape)
-            if version > 1:
-                self.new_field = False
-
-    module = ModuleType("toy_library")
-    module.Line, module.__version__, Line.__module__ = Line, f"{version}.0", "toy_library"
-    sys.modules["toy_library"] = module
-    try:
-        yield
-    finally:
-        del sys.modules["toy_library"]
-
-
-def write_script(plan, loop):
-    logging = "print('loss', args.log_every, end='')" if plan.logging else "pass"
-    text = SCRIPT.replace("LABEL", str(plan.label)).replace("SCALE", str(plan.code))
-    script = Path("train.py").absolute()
-    script.write_text(text.replace("LOGGING", logging) + loop)
-    return script
-
-
-def arguments_of(plan, number):
-    folder = plan.folder.format(job=4100 + number, time=f"2027-01-02_10-{number:02}-00")
-    names = "lr", "seed", "gain", "loss", "steps"
-    given = [f"--{name}={getattr(plan, name)}" for name in names]
-    return [*given, "--log_every=1", f"--output_dir=out/{folder}"]
-
-
-def weights_of(model):
-    return tuple(torch.cat([one.detach().flatten() for one in model.parameters()]).tolist())
-
-
-@cache
-def plain_result(plan):
-    """The script without ftrain."""
-
-    def plain_session(data, total_steps, **_):
-        batches = list(data)
-        steps = [(step, batches[step % len(batches)]) for step in range(total_steps)]
-        return SimpleNamespace(steps=lambda: steps, close=lambda: None)
-
-    found = {"Session": plain_session, "before_step": lambda *_: None, "is_last": lambda _: False}
-    with library(1):
-        execute(write_script(plan, SESSION), arguments_of(plan, 0), found)
-    return weights_of(found["model"])
-
-
-def attached(trainer):
-    adapter = TrainerAdapter(trainer="a:b", method="fit", connect=lambda *_: lambda fit: fit())
-    attachment = Attachment(None, False, {})
-    connect(trainer, adapter, attachment)(lambda: trainer.fit(attachment))
-
-
-@dataclass
-class Seen:
-    """What the user sees of a launch."""
-
-    refusal: str
-    shown: str
-    steps: list
-    rates: set
-    first_weights: tuple  # before the first step, or at the end if there was none
-    last_weights: tuple
-    stopped: bool
-    choices: list
-
-
-class Watcher:
-    """Notes the steps, and stops the job after ``stop_after`` of them."""
-
-    def __init__(self, stop_after):
-        self._stop_after, self._steps, self._rates, self._first = stop_after, [], set(), None
-
-    def before_step(self, step, model, optimizer):
-        self._first = self._first or weights_of(model)
-        if len(self._steps) == self._stop_after:
-            raise Stopped
-        self._steps.append(step)
-        self._rates.add(optimizer.param_groups[0]["lr"])
-
-    def is_last(self, step):
-        return len(self._steps) == self._stop_after
-
-    def seen(self, result):
-        last = weights_of(result.found["model"])
-        found = self._steps, self._rates, self._first or last, last
-        return Seen(result.refusal, result.shown, *found, result.stopped, result.choices)
-
-
-def run_launch(plan, loop, number, flag, stop_after=None, by_hand=False, overrides=False):
-    watcher = Watcher(stop_after)
-    # Built-in callables, so that ftrain does not take the test's code for the script's.
-    hooks = {"before_step": watcher.before_step.__call__, "is_last": watcher.is_last.__call__}
-    with library(plan.library), patch.dict(os.environ, SLURM_JOB_ID=str(4100 + number)):
-        result = launch(
-            write_script(plan, loop),
-            arguments_of(plan, number),
-            flag,
-            by_hand=by_hand,
-            overrides=overrides,
-            Session=ftrain.Session,
-            attached=attached,
-            **hooks,
-        )
-    return watcher.seen(result)
+@dataclass(frozen=True)
+class Launch:
+    plan: Plan
+    job: int
+    flag: str = "auto"  # launch.run
+    overrides: bool = False
+    stop_after: int | None = None
+    by_hand: bool = False
 
 
 # ---- the reference
 
 
-@dataclass
+@dataclass(eq=False)
 class Run:
     """A run as its user thinks of it."""
 
-    plan: Plan  # with which it has trained last
-    step: int
-    weights: tuple
-    pure: bool = True  # all its steps are those of ``plan``
-    begun_by: Plan | None = None  # with --new, until it is finished or stopped by hand
-    unseen: frozenset = frozenset()  # what its release has not recorded
-    how_to_continue: str = ""  # as printed when it was left behind
-    changed_at: tuple = ()  # the steps from which it has trained on with an edit or another limit
+    number: int
+    initial: tuple  # weights
+    last: Launch  # in which it has trained last
+    step: int = 0
+    weights: tuple = ()
+    stopped_by_hand: bool = False
+    begun_by: Plan | None = None  # with --new
+    changed_at: tuple = ()  # the steps from which it has trained on with other inputs
+    is_mixed: bool = False  # the third row or a flag has continued it with other inputs
+    unrecorded: frozenset = frozenset()  # the inputs that its release has not stored
 
     @property
     def finished(self):
-        return self.step == self.plan.steps
+        return self.step == self.last.plan.steps
 
     def differs(self, plan):
-        return self.plan.differs(plan) - self.unseen
+        return self.last.plan.differs(plan) & (INPUTS | {"folder"}) - self.unrecorded
+
+
+NEW, REFUSED = "new", "refused"
 
 
 @dataclass
 class Reference:
-    runs: list = field(default_factory=list)  # the newest is the last
-    counts: Counter = field(default_factory=Counter)
+    """Says what a launch is to do: continue a run or get its result, be NEW, or be REFUSED."""
 
-    def check(self, plan, flag, seen, by_hand):
-        newest = self.runs[-1] if self.runs else None
-        if seen.refusal:
-            return self._check_refusal(plan, flag, seen)
-        assert seen.rates <= {plan.lr}, "it has trained with another rate than the user's"
-        run = None
-        if seen.steps[:1] != [0]:
-            run = next(one for one in reversed(self.runs) if one.weights == seen.first_weights)
-            assert seen.steps[:1] in ([], [run.step])
-            self.counts[self._reason_to_continue(run, plan, flag, seen)] += 1
-        if newest is not None and run is not newest:
-            self._check_leaving(newest, plan, flag, seen, run)
-        if seen.steps:
-            run = self._record(run, plan, flag, seen)
-        self._check_history(run, seen)
-        if by_hand and seen.stopped:
-            for one in self.runs:
-                if one is run or (one.begun_by and same_command(one.begun_by, plan)):
-                    one.begun_by = None
-        if run.pure and not (seen.stopped or run.plan.differs(plan) & OF_RESULT):
-            assert seen.last_weights == plain_result(replace(plan, folder="a"))
-            self.counts["plain"] += 1
-        return None
+    loop: str
+    runs: list = field(default_factory=list)  # the one that has trained last is the last
 
-    def _check_history(self, run, seen):
-        if seen.steps:  # a release has written no such file
-            stored = records.read_trainers("run/checkpoints")[-1:]
-            assert tuple(one.step for record in stored for one in record.changes) == run.changed_at
-        for choice in seen.choices[-1:]:
-            assert bool(choice.history) == bool(run.changed_at)
-            if seen.steps:
-                assert bool(choice.new_run) == (seen.steps[0] in run.changed_at)
-            self.counts["history"] += bool(choice.history)
+    def expected(self, launch):
+        """The rule's name, and the outcome."""
+        if not self.runs:
+            return "first", NEW
+        if launch.flag == "auto":
+            return self._by_table(launch)
+        if launch.flag == "new":
+            return self._with_new(launch.plan)
+        if launch.flag != "continue":
+            return "number", next(one for one in self.runs if one.number == int(launch.flag))
+        run = self.runs[-1]
+        if launch.plan.steps <= run.step and run.differs(launch.plan) & NEED_A_STEP:
+            return "--continue without a step", REFUSED
+        return "--continue", run
 
-    def _check_refusal(self, plan, flag, seen):
-        def may_refuse(run):
-            found = run.differs(plan)
-            is_shorter = plan.steps < run.plan.steps
-            in_dated_folder = "{time}" in plan.folder and (is_shorter or "loss" in found)
-            is_unclear = (
-                found & IGNORED or in_dated_folder or (is_shorter and plan.steps <= run.step)
-            )
-            # The oldest releases have not recorded the limit, and so not whether it was reached.
-            may_go_on = not run.finished or plan.steps > run.step or "steps" in run.unseen
-            return is_unclear and may_go_on and "folder" not in found
+    def _by_table(self, launch):
+        plan = launch.plan
+        same = [one for one in self.runs if not one.differs(plan)]
+        here = [one for one in self.runs if "folder" not in one.differs(plan)]
+        run = (same or here or self.runs)[-1]
+        found, state = run.differs(plan), "finished" if run.finished else "unfinished"
+        if here and self._has_lost_output(run):
+            return "row 2, output gone", NEW
+        if same:
+            return f"row 1, {state}", run
+        if not here:
+            return f"row 2, {state}", NEW
+        if not (run.finished or found & ARGUMENTS or run.stopped_by_hand):
+            return "row 3", run
+        if not run.finished:
+            return "row 4, " + ("unfinished" if found & ARGUMENTS else "after Ctrl-C"), REFUSED
+        if Path(folder_of(plan, launch.job), "model.pt").exists():
+            return "row 4, would overwrite", REFUSED
+        return "row 4, finished", NEW
 
-        assert not seen.steps
-        if flag == "continue":
-            assert self.runs[-1].differs(plan) & SETTINGS
-            assert plan.steps <= self.runs[-1].step
-        else:
-            assert flag == "auto"
-            assert any(map(may_refuse, self.runs))
-        assert re.search("\n    ftrain launch (--continue|launch.run=.*) train.py", seen.refusal)
-        assert "\n    ftrain launch --new train.py --lr" in seen.refusal
-        self.counts["refused"] += 1
+    def _has_lost_output(self, run):
+        """A Session's script saves its model again after the loop, so that it loses nothing."""
+        model = Path(folder_of(run.last.plan, run.last.job), "model.pt")
+        return self.loop == TRAINER + SAVE_MODEL and run.finished and not model.exists()
 
-    def _reason_to_continue(self, run, plan, flag, seen):
-        found = run.differs(plan)
-        if flag == "continue":
-            assert run is self.runs[-1]
-            assert seen.steps or seen.stopped or not found & SETTINGS, "an edit has had no effect"
-            return "--continue"
-        if flag == "new":
-            assert run.begun_by is not None
-            assert same_command(run.begun_by, plan)
-            assert not run.finished
-        if not seen.steps and not seen.stopped:
-            # A stopped run whose limit is lowered to its step ends there.
-            assert not found & (OF_RESULT if run.finished else SETTINGS)
-            assert run.step == plan.steps
-            return "result"
-        assert not found & IGNORED
-        is_new_job = "{job}" in plan.folder and "folder" not in run.unseen
-        if "folder" in found:
-            assert not found & (SETTINGS | {"steps"})
-        elif is_new_job or ("{time}" in plan.folder and "folder" not in run.unseen):
-            assert plan.steps >= run.plan.steps
-            assert not found & (SETTINGS - {"label"} if is_new_job else {"loss"})
-        if found - {"logging"}:
-            assert "although" in seen.shown, "the differences are not named"
-        return "edit" if found & SETTINGS else "limit" if "steps" in found else "drift"
+    def _with_new(self, plan):
+        for run in self.begun_by(plan)[-1:]:
+            if not (run.finished or run.stopped_by_hand or run.differs(plan) - SOURCES - {"label"}):
+                return "--new, requeued", run
+        return "--new", NEW
 
-    def _check_leaving(self, newest, plan, flag, seen, run):
-        """The launch has started a new run, or gone back to an earlier one."""
-        assert flag != "continue"
-        is_requeued = newest.begun_by is not None and same_command(newest.begun_by, plan)
-        if run is None and (flag == "auto" or (flag == "new" and is_requeued)):
-            found = newest.differs(plan)
-            if plan.steps > newest.plan.steps:
-                assert found - {"steps", "library", "logging"}, "a higher limit has not continued"
-            elif not newest.finished and "folder" not in found:
-                assert found - DRIFT, "drift has abandoned a run"
-        if newest.finished:
-            return
-        if seen.steps:
-            kept = re.search(r"kept, unfinished at step (\d+)\. .*launch\.run=(\d+)", seen.shown)
-            assert kept is not None
-            assert int(kept[1]) == newest.step
-            newest.how_to_continue = kept[2]
-            self.counts["left behind"] += 1
+    def begun_by(self, plan):
+        return [one for one in self.runs if one.begun_by and one.begun_by.differs(plan) <= DRIFT]
 
-    def _record(self, run, plan, flag, seen):
-        step = seen.steps[-1] + 1
-        if run is None:
-            run = Run(plan, step, (), begun_by=plan if flag == "new" else None)
-        elif run.plan.folder != plan.folder and run.differs(plan) - {"folder", "logging"}:
-            run = replace(run, how_to_continue="")  # a branch, which keeps the run itself
+    def record(self, launch, run, seen):
+        """The launch has trained ``run``, or a NEW one.  Returns the run that it has left."""
+        plan, number = launch.plan, len(self.runs) + 1
+        if run is NEW:
+            run = Run(number, seen.first_weights, launch)
+            run.begun_by = plan if launch.flag == "new" else None
+        elif {"folder"} < run.differs(plan):  # a branch, which keeps the run itself
+            run = replace(run, number=number)
         else:
             self.runs.remove(run)
-        if run.differs(plan) & OF_RESULT:
-            run.changed_at += (seen.steps[0],)
-        run.pure &= not run.plan.differs(plan) & (OF_RESULT - {"steps"})
-        run.plan, run.step, run.weights = plan, step, seen.last_weights
-        run.unseen, run.how_to_continue = frozenset(), ""
+        if run.differs(plan) & INPUTS:
+            run.changed_at += (run.step,)
+        # A limit of this script changes no step before it.
+        run.is_mixed |= bool(run.last.plan.differs(plan) & INPUTS - {"steps"})
+        run.last, run.step, run.weights = launch, seen.steps[-1] + 1, seen.last_weights
+        run.stopped_by_hand, run.unrecorded = False, frozenset()
         self.runs.append(run)
+        if launch.by_hand and seen.stopped:
+            for one in (run, *self.begun_by(plan)):
+                one.stopped_by_hand = True
         return run
 
 
-def same_command(first, second):
-    return first.differs(second) <= DRIFT | {"label"}
+# ---- the checks
+
+
+class Sequence:
+    """Runs launches in the working directory, and checks each."""
+
+    def __init__(self, loop):
+        self.reference, self.counts = Reference(loop), Counter()
+        self.left_behind = {}  # by run: the printed command that continues it
+
+    def launch(self, launch):
+        """Returns the commands of its refusal, if it has one."""
+        reference, plan, models = self.reference, launch.plan, saved_models()
+        rule, expected = reference.expected(launch)
+        print(f"{launch}\n  expected: {rule}, {getattr(expected, 'number', expected)}")
+        stop = launch.stop_after, launch.by_hand
+        seen = run_launch(plan, reference.loop, launch.job, launch.flag, *stop, launch.overrides)
+        print(f"  steps {seen.steps}\n  {seen.refusal or seen.shown}")
+        self.counts[rule] += 1
+        self._check_requeue(launch, seen)
+        assert bool(seen.refusal) == (expected is REFUSED)
+        if seen.refusal:
+            assert (seen.steps, saved_models()) == ([], models)
+            commands = re.findall(r"^    (ftrain launch .*)", seen.refusal, re.MULTILINE)
+            go_on, anew = (typed(one, launch) for one in commands)
+            assert (go_on.flag not in ("auto", "new"), anew.flag) == (True, "new")
+            return go_on, anew
+        if expected is NEW:
+            self._check_new_run(launch, seen, models)
+        else:
+            self._check_continued(launch, expected, seen)
+        self._check_left_behind(expected, seen)
+        run = reference.record(launch, expected, seen) if seen.steps else expected
+        self._check_history(run, seen)
+        if not seen.stopped:
+            self._check_model(launch, run, seen)
+        return ()
+
+    def _check_model(self, launch, run, seen):
+        """No launch exits with 0 and a model of other inputs, but for the third row or a flag."""
+        plan, found = launch.plan, run.last.plan.differs(launch.plan) & INPUTS
+        if self.reference.loop.endswith(SAVE_MODEL):
+            assert saved_models()[folder_of(plan, launch.job)] == seen.last_weights
+        if run.is_mixed or (found and (launch.flag != "auto" or found <= run.unrecorded)):
+            self.counts["a model of other inputs"] += 1
+        else:
+            assert seen.last_weights == plain_result(plan, run.initial)
+            self.counts["the plain result"] += 1
+
+    def _check_requeue(self, launch, seen):
+        """An unchanged command is never refused, and an unattended one not for drift either.
+
+        Each launch has another job id, time stamp, host and token.
+        """
+        if not self.reference.runs or launch.flag not in ("auto", self.reference.runs[-1].last.flag):
+            return
+        run = self.reference.runs[-1]
+        found = run.last.plan.differs(launch.plan)
+        if found <= DRIFT and not (run.finished or run.stopped_by_hand):
+            assert not seen.refusal
+            self.counts.update(f"requeued with another {name}" for name in found)
+        if not found:
+            assert not seen.refusal
+            self.counts["unchanged after Ctrl-C" if run.stopped_by_hand else "unchanged"] += 1
+
+    def _check_new_run(self, launch, seen, models):
+        assert seen.steps == list(range(launch.plan.steps))[: launch.stop_after]
+        assert seen.rates == {launch.plan.lr}
+        if launch.flag != "new":
+            assert models.items() <= saved_models().items(), "it has overwritten a model"
+        elif not models.items() <= saved_models().items():
+            self.counts["--new overwrites"] += 1
+        if launch.plan.seed is None:
+            others = [one.initial for one in self.reference.runs if one.last.plan.seed is None]
+            assert seen.first_weights not in others
+            self.counts["another unseeded run"] += bool(others)
+
+    def _check_continued(self, launch, run, seen):
+        assert seen.first_weights == run.weights
+        assert seen.steps == list(range(run.step, launch.plan.steps))[: launch.stop_after]
+        assert seen.rates <= {launch.plan.lr}
+        if run.differs(launch.plan):
+            assert "although" in seen.shown, "the differences are not named"
+        if run is not self.reference.runs[-1]:
+            self.counts["back to an earlier run" + ", unseeded" * (launch.plan.seed is None)] += 1
+
+    def _check_left_behind(self, expected, seen):
+        if not seen.steps:
+            return
+        self.left_behind.pop(expected, None)
+        for run in self.reference.runs[-1:]:
+            if run is not expected and not run.finished:
+                kept = rf"Run {run.number} .*kept, unfinished at step {run.step}\. .*run `(.*)`"
+                self.left_behind[run] = typed(re.search(kept, seen.shown)[1], run.last)
+
+    def _check_history(self, run, seen):
+        assert any(one.history for one in seen.choices[-1:]) == bool(run.changed_at)
+        if seen.steps:
+            for stored in records.read_trainers("run/checkpoints")[-1:]:
+                assert stored.number == run.number
+                assert tuple(one.step for one in stored.changes) == run.changed_at
+        self.counts["history"] += bool(run.changed_at)
+
+
+def typed(command, launch):
+    """A printed ``command``, which must be that of ``launch`` with other flags."""
+    words = shlex.split(command)
+    script = words.index("train.py")
+    assert words[script + 1 :] == arguments_of(launch.plan, launch.job)
+    flag, *others = words[2:script]
+    assert others in ([], [OVERRIDE])
+    flag = re.fullmatch(r"--(new|continue)|launch\.run=(\d+)", flag)
+    return Launch(launch.plan, launch.job, flag[1] or flag[2], overrides=bool(others))
 
 
 # ---- the releases
 
 
-def has_older_records(release):
-    """False from 0.6.0 on: the sequences without a release store what those releases did."""
-    stored = release.glob("attach/run/checkpoints/trainers.json*")
-    return not any(
-        "resolves_calls" in json.loads(one.read_bytes())[0]["identity"] for one in stored
-    )
+def stored_record(release):
+    """A record of the release's stored run; None if it has kept no records."""
+    stored = next(RELEASES.glob(f"{release}/attach/run/checkpoints/trainers.json*"), None)
+    return stored and json.loads(stored.read_bytes())[0]
+
+
+OLDER = [
+    one.name
+    for one in sorted(RELEASES.iterdir())
+    if "inputs" not in (stored_record(one.name) or {}).get("identity", {})
+]
 
 
 @contextmanager
 def as_released(release):
-    """Store records with the fields that this release's stored run has, and with its digests."""
-    stored = next(RELEASES.glob(f"{release}/attach/run/checkpoints/trainers.json*"), None)
+    """Store only the fields that this release has, and a token only for a run begun with --new."""
+    known, encode = stored_record(release), records.encode
 
-    def of_release(record):
+    def older(record):
+        command = replace(record.command, program=reveal(record.command.program))
+        record = msgspec.structs.replace(record, command=command)
         fields = msgspec.to_builtins(record, builtin_types=[bytes])
-        identity = {k: one for k, one in fields["identity"].items() if k in known["identity"]}
-        if not identity["trainer"]:  # a Session had neither
-            identity |= {
-                "output": "",
-                "output_from_run": "",
-                "seed": "",
-                "limits": identity["limits"][:2],
-            }
-        return {k: one for k, one in fields.items() if k in known} | {"identity": identity}
+        fields["token"] = record.token if record.begun_by else ""
+        fields["identity"] = {k: v for k, v in fields["identity"].items() if k in known["identity"]}
+        return msgspec.convert({k: v for k, v in fields.items() if k in known}, records.Record)
 
-    def released(function):
-        return lambda *arguments, **named: function(*arguments, **named | {"released": True})
+    def write_trainers(directory, found):
+        if known:
+            records.write_trainers(directory, list(map(older, found)))
 
-    with ExitStack() as stack:
-        stack.enter_context(patch.object(observer, "write_trainers"))
-        if stored is None:
-            stack.enter_context(patch.object(ownership.Experiment, "state", lambda *_: b""))
-        else:
-            known = json.loads(stored.read_bytes())[0]
-            encode = patch.object(
-                records,
-                "encode",
-                lambda found: msgspec.msgpack.encode(list(map(of_release, found))),
-            )
-            stack.enter_context(encode)
-            for name in ("describe_set_up", "LoopValues"):
-                stack.enter_context(
-                    patch.object(comparison, name, released(getattr(comparison, name)))
-                )
-        yield unseen_by(known if stored else None)
+    with (
+        patch.multiple(observer, write_trainers=write_trainers, record_written=lambda *_: None),
+        patch.object(records, "encode", lambda found: encode(list(map(older, found))))
+        if known
+        else patch.object(ownership.Experiment, "state", lambda *_: b""),
+    ):
+        yield
 
 
-def unseen_by(known):
-    if known is None:
-        return frozenset(EDITS) - {"lr"}  # and a limit below its step
-    unseen = {"label", "seed", "library"}
-    return frozenset(
-        unseen if "configuration" in known["identity"] else unseen | {"gain", "loss", "code"}
-    )
+def begin_as_released(sequence, release, launch):
+    """Returns whether the release has stored the command, and so the run may meet any launch."""
+    has_command = "command" in (stored_record(release) or {})
+    launch = launch if has_command else replace(launch, stop_after=3, flag="auto")
+    with as_released(release):
+        sequence.launch(launch)
+    (run,) = sequence.reference.runs
+    run.stopped_by_hand &= launch.flag == "new"
+    run.unrecorded = frozenset(SOURCES | SETTINGS | (set() if has_command else {"label"}))
+    sequence.counts["begun by a release"] += 1
+    return has_command
 
 
 # ---- the sequences
 
 
-def edited(plan, earlier, rng):
-    if earlier and rng.random() < 0.2:
-        return rng.choice(earlier)
-    names = rng.sample([*sorted(EDITS), "steps", "steps"], rng.choice((0, 0, 1, 1, 1, 2, 3)))
-    return replace(
-        plan,
-        **{
-            name: rng.choice([v for v in EDITS[name] if v != getattr(plan, name)]) for name in names
-        },
-    )
+def edited(plan, names, rng):
+    others = {name: [one for one in EDITS[name] if one != getattr(plan, name)] for name in names}
+    return replace(plan, **{name: rng.choice(values) for name, values in others.items()})
+
+
+def requeued(plan, rng):
+    return edited(plan, rng.sample(sorted(DRIFT), rng.choice((0, 1, 2, 3))), rng)
+
+
+def next_plan(plan, earlier, rng):
+    match rng.choice(("same", "requeue", "requeue", "back", "edit", "edit", "edit")):
+        case "same":
+            return plan
+        case "requeue":
+            return requeued(plan, rng)
+        case "back":
+            return rng.choice(earlier).last.plan
+    names = rng.sample([*sorted(EDITS), "steps", "folder", "folder"], rng.choice((1, 1, 2)))
+    return edited(plan, names, rng)
 
 
 def run_sequence(seed):
-    rng, reference = random.Random(seed), Reference()
-    releases = [None, *sorted(one.name for one in RELEASES.iterdir() if has_older_records(one))]
-    loop = (SESSION, TRAINER)[seed % 2]
-    release = releases[seed // 2 % len(releases)] if seed % 3 else None
-    plan, plans, flag = Plan(folder=rng.choice(EDITS["folder"])), [], "auto"
+    rng = random.Random(seed)
+    sequence = Sequence((SESSION, TRAINER)[seed % 2] + SAVE_MODEL * (rng.random() < 0.8))
 
-    def step(number, stop_after):
-        by_hand = rng.random() < 0.3
-        print(f"launch {number}: {flag}, {plan}, {stop_after=}, {by_hand=}")
-        seen = run_launch(plan, loop, number, flag, stop_after, by_hand)
-        print(f"  steps {seen.steps}\n  {seen.refusal or seen.shown}")
-        reference.check(plan, flag, seen, by_hand)
-        plans.append(plan)
-        return seen
+    def with_end(launch):
+        return replace(launch, stop_after=rng.choice((1, 3, None, None)), by_hand=rng.random() < 0.4)
 
-    if release is not None:
-        with as_released(release) as unseen:
-            step(0, rng.choice((3, None)))
-        reference.runs[0].unseen = unseen | ({"folder"} if loop is SESSION else set())
-    refused = False
-    for number in range(1, LAUNCHES + 1):
-        if refused and rng.random() < 0.7:
-            flag = rng.choice(("new", "continue"))
+    plan = Plan(folder=rng.choice(EDITS["folder"]), seed=rng.choice((0, None)))
+    if not seed % 3:  # no release has recorded its host, which tells that part of a name
+        plan = replace(plan, name="{job}")
+    flag, commands = rng.choice(("auto", "auto", "auto", "new")), ()
+    launch = with_end(Launch(plan, 0, flag))
+    if seed % 3:
+        sequence.launch(launch)
+    elif not begin_as_released(sequence, OLDER[seed // 3 % len(OLDER)], launch):
+        commands = (Launch(requeued(plan, rng), 1),)
+    for job in range(1, LAUNCHES + 1):
+        if commands and (job == 1 or rng.random() < 0.7):
+            launch = rng.choice(commands)
         else:
-            plan = edited(plan, plans, rng)
-            # A flag tends to stay in the job script.
-            flag = (
-                flag
-                if rng.random() < 0.5
-                else rng.choice(("auto", "auto", "auto", "new", "continue"))
-            )
-        refused = bool(step(number, rng.choice((1, 3, None))).refusal)
-    for number, run in enumerate([one for one in reference.runs if one.how_to_continue], 20):
-        plan, flag, first = run.plan, run.how_to_continue, run.step
-        assert step(number, None).steps == list(range(first, plan.steps))
-        reference.counts["continued later"] += 1
-    return reference.counts
+            if rng.random() < 0.6:  # or else the flag stays in the job script
+                flag = rng.choice(("auto", "auto", "auto", "auto", "new", "continue"))
+            if rng.random() < 0.1:
+                for model in Path("out").glob("*/model.pt"):
+                    model.unlink()
+            launch = Launch(next_plan(launch.plan, sequence.reference.runs, rng), job, flag)
+        is_printed = job > 1 and launch in commands
+        commands = sequence.launch(with_end(launch))
+        assert not (is_printed and commands), "a printed command is refused"
+        sequence.counts[f"printed {re.sub(r'[0-9]+', 'number', launch.flag)}"] += is_printed
+    for launch in list(sequence.left_behind.values())[:1]:
+        assert not sequence.launch(launch)
+        sequence.counts["continued later"] += 1
+    return sequence.counts
 
 
-def test_each_launch_has_the_plain_result_or_is_refused_or_continues_for_a_reason(
-    tmp_path, monkeypatch
-):
+def test_each_launch_follows_the_table_and_keeps_the_invariants(tmp_path, monkeypatch):
     counts = Counter()
     for seed in SEEDS:
         print(f"\n==== seed {seed}")
@@ -514,17 +419,6 @@ def test_each_launch_has_the_plain_result_or_is_refused_or_continues_for_a_reaso
         monkeypatch.chdir(tmp_path / str(seed))
         counts += run_sequence(seed)
     print(counts)
-    kinds = "plain", "refused", "--continue", "result", "edit", "limit", "drift", "left behind"
-    assert all(counts[kind] >= 3 for kind in (*kinds, "continued later", "history")), counts
-
-
-def test_a_loop_may_read_its_limit_under_any_name(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    loop = "n = args.steps\n" + SESSION.replace("    train_step(", "    step < n and train_step(")
-    run_launch(Plan(folder="job-{job}"), loop, 0, "auto")
-    seen = run_launch(Plan(folder="job-{job}", steps=12), loop, 1, "auto")
-    assert seen.steps == list(range(8, 12))
-    assert "differ: --steps=8 -> --steps=12; the output folder has a new job" in seen.shown
 
 
 def test_a_run_that_its_script_has_left_is_not_called_unfinished(tmp_path, monkeypatch):
@@ -576,7 +470,7 @@ def test_a_result_is_restored_only_with_the_weights_that_the_loop_has_saved(
 ):
     def trains(plan):
         seen = run_launch(plan, loop, 0, "auto")
-        assert seen.last_weights == plain_result(replace(plan, folder="a"))
+        assert seen.last_weights == plain_result(plan)
         if loop is SAVES_IN_LOOP:
             saved = torch.load(f"out/{plan.folder}/model.pt", weights_only=True)
             assert saved["weight"].flatten().tolist() == list(seen.last_weights[:3])

@@ -79,8 +79,10 @@ class Launched:
 def execute(script, arguments, variables):
     linecache.clearcache()
     variables |= {"__name__": "__main__", "__file__": str(script)}
+    with io.open_code(str(script)) as file:  # as Python does, so that it is no configuration file
+        code = compile(file.read(), script, "exec")
     with patch.object(sys, "argv", [script.name, *arguments]):
-        exec(compile(script.read_text(), script, "exec"), variables)
+        exec(code, variables)
 
 
 def launch(script, arguments=(), run="auto", *, overrides=False, by_hand=False, **variables):
