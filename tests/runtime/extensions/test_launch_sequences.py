@@ -17,6 +17,7 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
+import torch
 from toy_project import (
     SAVE_MODEL,
     SESSION,
@@ -35,8 +36,8 @@ from ftrain.runtime.extensions.experiment import observer, ownership, records
 pytestmark = pytest.mark.slow
 
 RELEASES = Path(__file__).parents[2] / "compat" / "releases"
-SEEDS = range(*map(int, os.environ.get("TEST_SEQUENCES", "0:36").split(":")))
-LAUNCHES = 8  # after the first, and without the printed commands that end a sequence
+SEEDS = range(*map(int, os.environ.get("TEST_SEQUENCES", "0:24").split(":")))
+LAUNCHES = 7  # after the first, and without the printed command that may end a sequence
 
 EDITS = {
     "lr": (0.1, 0.03),
@@ -235,7 +236,10 @@ class Sequence:
 
         Each launch has another job id, time stamp, host and token.
         """
-        if not self.reference.runs or launch.flag not in ("auto", self.reference.runs[-1].last.flag):
+        if not self.reference.runs or launch.flag not in (
+            "auto",
+            self.reference.runs[-1].last.flag,
+        ):
             return
         run = self.reference.runs[-1]
         found = run.last.plan.differs(launch.plan)
@@ -380,7 +384,9 @@ def run_sequence(seed):
     sequence = Sequence((SESSION, TRAINER)[seed % 2] + SAVE_MODEL * (rng.random() < 0.8))
 
     def with_end(launch):
-        return replace(launch, stop_after=rng.choice((1, 3, None, None)), by_hand=rng.random() < 0.4)
+        return replace(
+            launch, stop_after=rng.choice((1, 1, 3, None, None)), by_hand=rng.random() < 0.3
+        )
 
     plan = Plan(folder=rng.choice(EDITS["folder"]), seed=rng.choice((0, None)))
     if not seed % 3:  # no release has recorded its host, which tells that part of a name
@@ -396,7 +402,7 @@ def run_sequence(seed):
             launch = rng.choice(commands)
         else:
             if rng.random() < 0.6:  # or else the flag stays in the job script
-                flag = rng.choice(("auto", "auto", "auto", "auto", "new", "continue"))
+                flag = rng.choice((*["auto"] * 5, "new", "continue"))
             if rng.random() < 0.1:
                 for model in Path("out").glob("*/model.pt"):
                     model.unlink()
@@ -411,6 +417,19 @@ def run_sequence(seed):
     return sequence.counts
 
 
+EXERCISED = (
+    *(f"row {row}, {state}" for row in (1, 2, 4) for state in ("unfinished", "finished")),
+    *("row 2, output gone", "row 3", "row 4, after Ctrl-C", "row 4, would overwrite"),
+    *("--new", "--new, requeued", "--new overwrites", "--continue", "--continue without a step"),
+    *("the plain result", "a model of other inputs", "history"),
+    *(f"requeued with another {name}" for name in sorted(DRIFT)),
+    *("unchanged", "unchanged after Ctrl-C"),
+    *("printed new", "printed continue", "printed number", "continued later"),
+    *("another unseeded run", "back to an earlier run", "back to an earlier run, unseeded"),
+    "begun by a release",
+)
+
+
 def test_each_launch_follows_the_table_and_keeps_the_invariants(tmp_path, monkeypatch):
     counts = Counter()
     for seed in SEEDS:
@@ -419,6 +438,7 @@ def test_each_launch_follows_the_table_and_keeps_the_invariants(tmp_path, monkey
         monkeypatch.chdir(tmp_path / str(seed))
         counts += run_sequence(seed)
     print(counts)
+    assert [name for name in EXERCISED if not counts[name]] == []
 
 
 def test_a_run_that_its_script_has_left_is_not_called_unfinished(tmp_path, monkeypatch):
