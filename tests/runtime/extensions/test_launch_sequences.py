@@ -471,7 +471,8 @@ def test_a_rate_that_the_loop_sets_is_not_reported_as_ignored(tmp_path, monkeypa
     sets_rate = "    optimizer.param_groups[0]['lr'] = args.lr\n    before_step("
     loop = SESSION.replace("    before_step(", sets_rate)
     run_launch(Plan(), loop, 0, "auto", stop_after=3)
-    seen = run_launch(Plan(lr=0.03), loop, 1, "auto")
+    assert "either the same experiment or" in run_launch(Plan(lr=0.03), loop, 1, "auto").refusal
+    seen = run_launch(Plan(lr=0.03), loop, 1, "continue")
     assert (seen.steps[0], seen.rates) == (3, {0.03})
     assert "saved values" not in seen.shown
 
@@ -481,7 +482,7 @@ SAVES_IN_LOOP = SESSION.replace(
     "    os.makedirs(args.output_dir, exist_ok=True)\n"
     "    torch.save(model.state_dict(), args.output_dir + '/model.pt')\n"
     "    if is_last(step):",
-).replace("session = ", "import os\nsession = ")
+)
 
 
 @pytest.mark.parametrize("loop", [SESSION, SAVES_IN_LOOP], ids=["after", "in the loop"])
@@ -489,7 +490,7 @@ def test_a_result_is_restored_only_with_the_weights_that_the_loop_has_saved(
     loop, tmp_path, monkeypatch
 ):
     def trains(plan):
-        seen = run_launch(plan, loop, 0, "auto")
+        seen = run_launch(plan, loop, 0, "auto" if plan.lr == first.lr else "new")
         assert seen.last_weights == plain_result(plan)
         if loop is SAVES_IN_LOOP:
             saved = torch.load(f"out/{plan.folder}/model.pt", weights_only=True)
@@ -499,4 +500,4 @@ def test_a_result_is_restored_only_with_the_weights_that_the_loop_has_saved(
     monkeypatch.chdir(tmp_path)
     first, again = Plan(), loop is SAVES_IN_LOOP
     plans = first, first, Plan(lr=0.03), first, first, Plan(folder="b")
-    assert list(map(trains, plans)) == [True, False, True, again, False, again]
+    assert list(map(trains, plans)) == [True, False, True, again, False, True]
