@@ -468,12 +468,12 @@ def test_continue_names_the_folders_own_run_and_needs_a_step_for_an_edit(
 
 def test_a_rate_that_the_loop_sets_is_not_reported_as_ignored(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    sets_rate = "    optimizer.param_groups[0]['lr'] = args.lr\n    before_step("
+    sets_rate = "    optimizer.param_groups[0]['lr'] = args.lr / 2\n    before_step("
     loop = SESSION.replace("    before_step(", sets_rate)
     run_launch(Plan(), loop, 0, "auto", stop_after=3)
     assert "either the same experiment or" in run_launch(Plan(lr=0.03), loop, 1, "auto").refusal
     seen = run_launch(Plan(lr=0.03), loop, 1, "continue")
-    assert (seen.steps[0], seen.rates) == (3, {0.03})
+    assert (seen.steps[0], seen.rates) == (3, {0.015})
     assert "saved values" not in seen.shown
 
 
