@@ -11,7 +11,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -126,12 +125,6 @@ def stat_fields(pid: int | str) -> list[str]:
     """Fields of ``/proc/<pid>/stat`` after the name: state, parent, etc.  Raises OSError."""
     # The name in brackets may hold any bytes.
     return read_bytes(f"/proc/{pid}/stat").rpartition(b")")[2].decode().split()
-
-
-def process_age_s() -> float:
-    """How long ago this process has started."""
-    started_s = start_ticks(os.getpid()) / os.sysconf("SC_CLK_TCK")
-    return time.clock_gettime(time.CLOCK_BOOTTIME) - started_s
 
 
 def start_ticks(pid: int) -> int:

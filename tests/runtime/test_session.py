@@ -101,7 +101,7 @@ def test_a_signal_saves_and_the_next_run_goes_on(
     assert stopped.returncode == 75
     assert "run again to resume" in stopped.stderr
     assert "Traceback" not in stopped.stderr
-    run(tmp_path, loop())
+    run(tmp_path, loop(extra=extra))
     assert losses(tmp_path) == undisturbed
 
 

@@ -102,9 +102,9 @@ class Comparison:
         return replace(found, checkpoints=before.checkpoints) if before else found
 
     @guarded(FINGERPRINTS)
-    def later_sources(self) -> Mapping[str, str]:
-        """See :meth:`LaunchInputs.later_sources`."""
-        return self._inputs.later_sources() if self._inputs else {}
+    def with_later_modules(self, stored: Inputs) -> Inputs:
+        """See :meth:`LaunchInputs.with_later_modules`."""
+        return self._inputs.with_later_modules(stored) if self._inputs else stored
 
     @guarded(FINGERPRINTS)
     def _other_inputs(self, saved: Record, situation: Situation) -> OtherInputs | None:

@@ -70,20 +70,16 @@ class Difference:
 
     def follows_limit(self, growth: float) -> bool:
         """Whether it follows from a limit that has grown by this factor, as a schedule's length."""
-        if self.changes_meaning:
+        if self.changes_meaning or not Rules.FOLLOWS_LIMIT.search(self.name):
             return False
-        if Rules.FOLLOWS_LIMIT.search(self.name):
-            texts = self.before or "0", self.after or "0"
-            if all(one.startswith(DIGEST) or _WHOLE_NUMBERS.fullmatch(one) for one in texts):
-                return True
-        # A schedule's other numbers, and the rate at which it starts, may be shares of its length.
-        if self.numbers is None or not (
-            Rules.FOLLOWS_LIMIT.search(self.name) or self.name == "optimizer.lr"
-        ):
+        texts = self.before or "0", self.after or "0"
+        if all(one.startswith(DIGEST) or _WHOLE_NUMBERS.fullmatch(one) for one in texts):
+            return True
+        if self.numbers is None:
             return False
+        # A schedule's other numbers may be shares of its length.
         before, after = self.numbers
-        powers = (-1,) if self.name == "optimizer.lr" else (1, -1)
-        return any(math.isclose(after, before * growth**power, rel_tol=1e-6) for power in powers)
+        return any(math.isclose(after, before * growth**power, rel_tol=1e-6) for power in (1, -1))
 
     @property
     def numbers(self) -> tuple[float, float] | None:

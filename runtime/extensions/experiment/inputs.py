@@ -5,7 +5,6 @@ The data and the loaded weights are inputs too, and have digests of their own.
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import shlex
@@ -17,10 +16,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import xxhash
+from msgspec.structs import replace
 
 from ftrain.comms.environment import RankEnvironment, current_environment, is_rank_variable
 from ftrain.comms.files.withheld import is_plain_value, reveal
-from ftrain.comms.host.process import process_age_s
 from ftrain.runtime.extensions.experiment.differences import (
     DIGEST,
     FILE,
@@ -172,17 +171,9 @@ class LaunchInputs:
             if word.startswith("@"):  # argparse's fromfile_prefix_chars
                 READS.note_read(os.path.abspath(word[1:]))
         if not READS.sees_set_up:
-            self._note_named_files()
-
-    def _note_named_files(self) -> None:
-        # A notebook's user edits files while the process runs.  A script writes them itself.
-        is_script = self._sources.script and not READS.files
-        began_s = time.time() - process_age_s() if is_script else math.inf
-        READS.files.clear()
-        for path in filter(is_configuration, self._named_files()):
-            if _changed_s(path) > began_s:
-                READS.written.add(path)
-            READS.note_read(path)
+            READS.files.clear()  # a notebook's next cell reads them again
+            for path in filter(is_configuration, self._named_files()):
+                READS.note_read(path)
 
     def _named_files(self) -> Iterator[str]:
         """The files that the set-up has probably read, if ftrain was not there to see it."""
@@ -232,9 +223,16 @@ class LaunchInputs:
             read_s=self._read_s,
         )
 
-    def later_sources(self) -> Mapping[str, str]:
-        """The source files, if the script has imported more of them since the last look."""
-        return self._sources.digests if self._sources.update() else {}
+    def with_later_modules(self, stored: Inputs) -> Inputs:
+        """``stored``, and the modules that the script has imported since the last look."""
+        if not self._sources.update():
+            return stored
+        names = sorted(filter(_counts, self._sources.variables))
+        return replace(
+            stored,
+            sources=self._sources.digests | stored.sources,
+            variables={name: self._variable(name) for name in names} | stored.variables,
+        )
 
     def written(self) -> dict[str, str]:
         """By name, the paths of the files that the script has written, and a set-up may read."""

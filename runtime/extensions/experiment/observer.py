@@ -340,12 +340,14 @@ def _record_return(directory: Path, number: int) -> None:
 
 def _record_script_end(directory: Path, token: str, alone: StandaloneBackend | None) -> None:
     """The script has ended.  ``alone``: if it has no launcher to know how."""
+    if (end := read_end(directory, token)) is RunEnd.UNKNOWN:  # it may be another job's by now
+        return
     error = getattr(sys, "last_value", None)
     if alone is not None and (alone.interrupted or isinstance(error, KeyboardInterrupt)):
         write_end(directory, token, RunEnd.BY_HAND)
         return
     has_succeeded = PROGRAM.succeeded if alone is None else not (error or alone.stop_asked)
-    if has_succeeded and read_end(directory, token) is not RunEnd.BY_HAND:
+    if has_succeeded and end is not RunEnd.BY_HAND:
         write_end(directory, token, RunEnd.SCRIPT_ENDED)
 
 

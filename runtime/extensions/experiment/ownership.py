@@ -240,8 +240,9 @@ class Experiment(Owner):
     def state(self, step: int) -> bytes:
         """See :meth:`Owner.state`."""
         inputs = self.record.identity.inputs
-        if inputs is not None and (sources := self.comparison.later_sources()):
-            self._store_inputs(replace(inputs, sources={**sources, **inputs.sources}))
+        later = inputs and self.comparison.with_later_modules(inputs)
+        if later is not None and later is not inputs:
+            self._store_inputs(later)
         if self._run.finished_at(step) and step > self._first_step:  # the limit may yet be raised
             return records.encode([*self.earlier, replace(self.record, ended=True)])
         record = self.record

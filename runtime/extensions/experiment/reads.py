@@ -176,11 +176,11 @@ class Reads:
             self.note_checkpoint(name)
 
     @guarded(FINGERPRINTS)
-    def _note_module(self, name: str, location: Any = None, **_: Any) -> None:
+    def _note_module(self, name: str, location: Any = None, *_: Any, **__: Any) -> None:
         self._note_open(location)
 
     @guarded(FINGERPRINTS)
-    def _note_rename(self, src: Any, dst: Any, **_: Any) -> None:
+    def _note_rename(self, src: Any, dst: Any, *_: Any, **__: Any) -> None:
         self._note_write(os.fsdecode(dst))
 
     def _note_write(self, name: str) -> None:

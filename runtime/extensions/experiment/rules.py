@@ -64,8 +64,8 @@ RULES = (
     ),
     Rule(
         (
-            "Has another output folder, apart from job ids and times, or the finished run's output "
-            "is gone",
+            "Has another output folder, apart from job ids and times, or what the finished run "
+            "has saved during training is gone",
             "New run",
             "New run",
         ),

@@ -45,6 +45,12 @@ def _scan(stamp: FileStamp) -> _Scan | None:
     return _Scan(xxhash.xxh32_hexdigest(content), frozenset(map(bytes.decode, names)))
 
 
+@lru_cache(maxsize=1 << 14)
+def _file_names(stamp: FileStamp) -> frozenset[str]:
+    names = map(bytes.decode, _FILE_NAME.findall(read_file(os.fsdecode(stamp[0])) or b""))
+    return frozenset(filter(is_configuration, names))
+
+
 class Sources:
     """The source files that this process has loaded, by their paths below an entry of ``sys.path``.
 
@@ -118,10 +124,9 @@ class Sources:
     def named_files(self) -> Iterator[str]:
         """The configuration files that the sources name in a string, whether or not they exist."""
         for path in self._paths.values():
-            for name in map(bytes.decode, _FILE_NAME.findall(read_file(path) or b"")):
-                if is_configuration(name):
-                    yield os.path.abspath(name)
-                    yield os.path.abspath(os.path.join(os.path.dirname(path), name))
+            for name in sorted(_file_names(stamp_file(path))):
+                yield os.path.abspath(name)
+                yield os.path.abspath(os.path.join(os.path.dirname(path), name))
 
 
 def _file_of(name: str) -> str:

@@ -7,6 +7,7 @@
 import ast
 import importlib
 import inspect
+import io
 import os
 import sys
 from types import ModuleType, SimpleNamespace
@@ -20,6 +21,7 @@ from ftrain.runtime.base.patching import imports
 from ftrain.runtime.base.patching.catalog import SESSION, SPIKES
 from ftrain.runtime.base.patching.patches import Patches
 from ftrain.runtime.extensions.diagnosis.wrapper import wrapped
+from ftrain.runtime.extensions.experiment.reads import Reads
 from ftrain.runtime.extensions.fast_restart.cache.hooks import report_accesses
 from ftrain.runtime.extensions.fast_restart.initial_weights.skipping import _as_one_operation
 from ftrain.runtime.extensions.fast_restart.warm_up.files import PrivateFiles
@@ -159,6 +161,24 @@ def warm_up_files(monkeypatch, folder):
         return calls[0]
 
 
+def noted_call(monkeypatch, module, name):
+    monkeypatch.setattr(module, name, native)
+    reads = Reads()
+    reads.before_script((), watches=True)
+    try:
+        return getattr(module, name)("a.yaml", "r", added=1)
+    finally:
+        reads.forget()
+
+
+def noted_open(monkeypatch, folder):
+    return noted_call(monkeypatch, io, "open")
+
+
+def noted_rename(monkeypatch, folder):
+    return noted_call(monkeypatch, os, "replace")
+
+
 def diagnosis_hook(monkeypatch, folder):
     return wrapped(native, lambda _: None, native, HookCost(native))(None, added=1)
 
@@ -191,7 +211,9 @@ DIRECT = {
     ("runtime/base/patching/imports.py", "exec_module"): module_loader,
     ("runtime/extensions/checks/restart/reads.py", "watched"): "a descriptor of data",
     ("runtime/extensions/diagnosis/hooks.py", "wrap_with"): diagnosis_hook,
-    ("runtime/extensions/fast_restart/cache/hooks.py", "_WatchedStat"): cached_call,
+    ("runtime/extensions/experiment/reads.py", "WatchedBuiltin"): noted_rename,
+    ("runtime/extensions/experiment/reads.py", "opener"): noted_open,
+    ("runtime/extensions/fast_restart/cache/hooks.py", "WatchedBuiltin"): cached_call,
     ("runtime/extensions/fast_restart/cache/hooks.py", "_emitting"): cached_call,
     ("runtime/extensions/fast_restart/in_place/rank.py", "self"): "a variable of ftrain's own",
     ("runtime/extensions/fast_restart/initial_weights/skipping.py", "_BeforeForward"): (

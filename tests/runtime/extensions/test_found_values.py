@@ -197,7 +197,7 @@ def test_a_branch_does_not_inherit_kept_paths_into_the_original(run, tmp_path, m
     (tmp_path / "run").copy(tmp_path / "moved")
     (tmp_path / "run").copy(tmp_path / "branch")
     assert saved("job1", steps=3, run_dir="moved") == (3, 3, False)
-    assert saved("other", steps=3, run_dir="branch") == (3, 1, True)
+    assert saved("other", steps=3, run_dir="branch", continues=True) == (3, 1, True)
 
 
 def test_a_resize_restores_what_does_not_depend_on_the_rank(run, monkeypatch):

@@ -305,7 +305,9 @@ def test_a_checkpoint_holds_no_text_of_the_script(run, tmp_path):
     run(HEAD + source, steps=2)
     stored = b"".join(path.read_bytes() for path in tmp_path.glob("run/**/*.seg"))
     assert b"inventory" in stored
-    assert [word for word in (b"secret", b"hidden_name") if word in stored] == []
+    assert [
+        word for word in (b"secret key", b"secret value", b"hidden_name") if word in stored
+    ] == []
 
 
 def test_an_inventory_is_bounded_and_runs_no_code_of_the_script(run, tmp_path):

@@ -165,6 +165,7 @@ def start(tmp_path, monkeypatch, quick_sessions):
         (tmp_path / "large_helpers.py").write_text(source)
         (script := tmp_path / "job.py").write_text(HEAD + SCRIPT)
         given = {"STEPS": 1, "RUN_DIR": str(tmp_path / "run"), "CLOSE": stack.enter_context}
+        given["RUN"] = "auto"
         script_globals = given | {"__name__": "__main__", "__file__": str(script)}
         exec(compile(script.read_text(), script, "exec"), script_globals)
         return Program(script_globals)

@@ -77,7 +77,7 @@ def update(loss):
     optimizer.step()
     optimizer.zero_grad()
 def make(**more):
-    config = {"launch": {"run_dir": RUN_DIR}, "recovery": {"keep": []}}
+    config = {"launch": {"run_dir": RUN_DIR, "run": RUN}, "recovery": {"keep": []}}
     given = {"model": model, "optimizer": optimizer, "data": data, **objects, **more}
     sessions.append(CLOSE(ftrain.Session(**given, total_steps=STEPS, config=config)))
     return sessions[-1]
@@ -130,12 +130,14 @@ def run(tmp_path, capsys, failed_features, quick_sessions):
     """Runs a script; returns its globals, the names in its warning, and the warning."""
     scripts = []
 
-    def run(source, steps=14, run_dir="run", failures=0):
+    def run(source, steps=14, run_dir="run", failures=0, continues=False):
         scripts.append(path := tmp_path / f"job{len(scripts)}.py")
         path.write_text(source)
         with ExitStack() as stack:
             stack.callback(KEPT.clear)
+            is_edited = continues or any(one.read_text() != source for one in scripts)
             given = {"STEPS": steps, "RUN_DIR": str(tmp_path / run_dir)}
+            given["RUN"] = "continue" if is_edited and (tmp_path / run_dir).exists() else "auto"
             found = runpy.run_path(str(path), given | {"CLOSE": stack.enter_context}, "__main__")
         shown = capsys.readouterr().err
         assert shown.count("unsaved_values has failed") == failures

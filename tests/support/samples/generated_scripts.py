@@ -95,7 +95,8 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 data = list(torch.randn(6, 3, 4))
 {set_up}
 began, shown = time.time(), 0.0
-config_of_run = {{"launch": {{"run_dir": os.environ["RUN_DIR"]}}}} if "RUN_DIR" in os.environ else None
+continued = {{"launch": {{"run_dir": os.environ.get("RUN_DIR"), "run": "continue"}}}}
+config_of_run = continued if "RUN_DIR" in os.environ else None
 session = ftrain.Session(
     model=model, optimizer=optimizer, data=data, total_steps=int(os.environ["STEPS"]),
     config=config_of_run, **objects
