@@ -16,6 +16,7 @@ from ftrain.runtime.extensions.experiment.differences import (
     LOAD_OPTION,
     START_STEP,
     START_WEIGHTS,
+    Difference,
 )
 from ftrain.runtime.extensions.experiment.facts import (
     Facts,
@@ -24,10 +25,11 @@ from ftrain.runtime.extensions.experiment.facts import (
     OtherWeights,
     Situation,
 )
+from ftrain.runtime.extensions.experiment.inputs import OtherInputs
 from ftrain.runtime.extensions.experiment.new_runs import (
     RunEnd,
     open_token,
-    stopped_by_hand,
+    record_end,
     write_end,
 )
 from ftrain.runtime.extensions.experiment.place import add_outputs, folder_change
@@ -42,15 +44,10 @@ from ftrain.runtime.extensions.experiment.rules import OTHER, OWN, REFUSED, RULE
 from ftrain.runtime.extensions.experiment.wording import what_differs
 
 SETTINGS = {
-    "learning_rate": "0.1",
     "optimizer.lr": "0.1",
-    "max_grad_norm": "1",
-    "trainer.loss": "MSELoss",
     "scheduler.T_max": "10",
     "scheduler.gamma": "0.5",
     "adapter.lora_alpha": "8",
-    "the code of Net.forward": "#1",
-    "the class ReLU": "ReLU",
     "ParallelLinearAdapter.alpha": "8",
     START_WEIGHTS: "/base/a",
     START_STEP: "4",
@@ -65,6 +62,7 @@ SAVED = Identity(
     directory="/work",
     limits=[10.0],
     seed="0",
+    settings={"max_grad_norm": "1.0"},
     configuration=SETTINGS,
     libraries={"transformers": "5.1"},
     data={"samples": 8, "digest": "a"},
@@ -90,12 +88,17 @@ def facts_of(edits, *, saved=SAVED, number=1, ended=False, record=(), **situatio
     for edit in edits:
         settings |= edit.get("set", {})
         fields |= {name: value for name, value in edit.items() if name != "set"}
-    others = {kind: fields.pop(kind) for kind in ("frozen", "trainable", "gone") if kind in fields}
+
+    def taken(*names):
+        return {name: fields.pop(name) for name in names if name in fields}
+
+    inputs = OtherInputs(**taken("arguments", "edits", "own_paths"))
+    others = taken("frozen", "trainable", "gone", "overwrites")
     configuration = {name: text for name, text in settings.items() if text is not None}
     now = msgspec.structs.replace(SAVED, configuration=configuration, **fields)
     stored = Record(identity=saved, number=number, ended=ended, **dict(record))
-    known = Situation(**{"job_ids": ("4102",), "script_ended": ended} | situation)
-    changes = changes_of(stored, now, known, is_restored=lambda name: "scheduler" in name)
+    known = Situation(job_ids=("4102",), **situation)
+    changes = changes_of(stored, now, known, inputs, lambda n: n.startswith(("sched", "optim")))
     return Facts(stored, now, replace(changes, **others), known)
 
 
@@ -103,11 +106,12 @@ def verdict(facts):
     return OTHER if nearest([facts]) is None else decide(facts).verdict
 
 
-RATE = setting(learning_rate="0.2", optimizer__lr="0.2")
-CLIPPING = setting(max_grad_norm="2")
-CODE = {"set": {"the code of Net.forward": "#2"}}
-LOSS = setting(trainer__loss="L1Loss")
-LAYER = {"set": {"the class ReLU": None, "the class GELU": "GELU"}}
+TYPED = {"arguments": (Difference("--log_every", "1", "2"),)}
+CODE = {"edits": (Difference("the source file net.py", "#", "#"),)}
+FILE = {"edits": (Difference("the file a.yaml", "#", "#"),)}
+OWN_PATH = {"own_paths": (Difference("--init", "#", None),)}
+RATE = setting(optimizer__lr="0.2")
+CLIPPING = {"settings": {"max_grad_norm": "2.0"}}  # as from a sweep's server
 ALPHA = setting(adapter__lora_alpha="16")
 UPGRADE = {"libraries": {"transformers": "5.2"}, **setting(new_field="False")}
 HIGHER = {"limits": [20.0], **setting(scheduler__T_max="20")}
@@ -115,107 +119,100 @@ LOWER = {"limits": [5.0], **setting(scheduler__T_max="5")}
 DATA = {"data": {"samples": 8, "digest": "b"}, "content": "b"}
 ROW = {"content": "b"}
 ELSEWHERE, NEW_JOB = folder("other"), folder("out-4102")
-DATED = {"repeats_time": True}
+OVERWRITES = {"overwrites": True}
 RESTART = {"restart": True}
+CTRL_C = {"end": RunEnd.BY_HAND}
+BEGUN = {"run": "new", "is_begun": True}
 CONTINUE_NEWEST = {"run": "continue", "is_newest": True}  # else a later trainer may get the edit
 NO_OPTIMIZER = {"set": {LOAD_OPTION + "load_optim": "False"}}
 OTHER_LOAD = {"set": {LOAD_FOLDER: "/work/earlier"}}
 
 CASES = [
+    # The same inputs.
     ([], {}, OWN, OWN),
-    # What a trainer is told to load, and Megatron-Bridge's LoRA.
-    ([{"set": {START_WEIGHTS: "/base/b"}}], {}, OWN, OTHER),
-    ([{"set": {START_WEIGHTS: "/base/b"}}, ELSEWHERE], {}, OTHER, OTHER),
-    ([{"set": {START_STEP: "8"}}], {}, REFUSED, OTHER),
-    ([{"set": {START_STEP: "None", START_WEIGHTS: "None"}}], {}, OWN, OWN),
-    ([{"set": {START_STEP: None, START_WEIGHTS: None}}], {}, OWN, OWN),
-    ([{"set": {START_WEIGHTS: "/base/b"}}], {"own_checkpoint": OwnCheckpoint()}, REFUSED, OTHER),
-    ([{"set": {START_STEP: "8"}}, HIGHER], {}, REFUSED, OTHER),
-    ([NO_OPTIMIZER], {"same_command": False}, REFUSED, OTHER),
-    ([NO_OPTIMIZER], {"same_command": False, **CONTINUE_NEWEST}, REFUSED, REFUSED),
-    ([NO_OPTIMIZER], {"same_command": True, **CONTINUE_NEWEST}, OTHER, OTHER),  # an edited recipe
-    ([NO_OPTIMIZER], {"same_command": False, "run": "new"}, OTHER, OTHER),
-    ([NO_OPTIMIZER], {"same_command": False, "run": "1", "overrides": True}, OWN, OWN),
-    ([NO_OPTIMIZER], RESTART, OWN, OWN),
-    ([{"set": {LOAD_OPTION + "finetune": "None"}}], {}, OWN, OWN),  # it was for the first launch
-    ([{"set": {LOAD_OPTION + "load_rng": "False"}}], {}, OWN, OWN),  # a release had no record of it
-    ([OTHER_LOAD], {}, REFUSED, OTHER),
-    ([OTHER_LOAD, NEW_JOB], {"loads_output": True, "same_command": True}, OWN, OTHER),
-    ([setting(ParallelLinearAdapter__alpha="16")], {}, REFUSED, OTHER),
+    ([], CTRL_C, OWN, OWN),
+    ([NEW_JOB, UPGRADE], CTRL_C, OWN, OWN),
+    ([HIGHER], CTRL_C, OWN, OWN),  # as in a function that is called again
+    ([RATE, {"world_size": 4}], CTRL_C, OWN, OWN),
+    ([{"seed": "1798916400", "trainable": UNKNOWN}], CTRL_C, OWN, OWN),
+    ([{"frozen": UNKNOWN}], CTRL_C, OWN, OTHER),
+    ([{"frozen": UNKNOWN}], {"seeded": False}, OWN, OWN),
+    ([{"frozen": RANDOM}], CTRL_C, OWN, OWN),
+    ([OWN_PATH], CTRL_C, OWN, OTHER),  # a chain's next job, or training from the result
+    # Another folder.
+    ([ELSEWHERE], {}, OTHER, OTHER),
+    ([ELSEWHERE, TYPED, HIGHER], {}, OTHER, OTHER),
+    ([ELSEWHERE, ALPHA], {}, OTHER, OTHER),
+    ([ELSEWHERE, RATE, HIGHER], {"overrides": True}, OTHER, OTHER),
+    ([HIGHER, {"gone": "its output is gone"}], {}, OTHER, OTHER),
+    # The same arguments.
+    ([CODE], {}, OWN, OTHER),
+    ([NEW_JOB, CODE, UPGRADE], {"end": RunEnd.NOT_YET}, OWN, OTHER),
+    ([FILE, ROW], {"end": RunEnd.FAILED}, OWN, OTHER),
+    ([CODE], {"script_goes_on": True}, OWN, OWN),  # a requeued program's earlier stage
+    ([CLIPPING], {}, OWN, OTHER),
+    ([{"trainable": LOADED}], {}, OWN, OTHER),
+    ([FILE, LOWER], {"steps_left": 2}, OWN, OTHER),
+    # Any other difference.
+    ([TYPED], {}, REFUSED, OTHER),
+    ([TYPED, NEW_JOB], {}, REFUSED, OTHER),
+    ([TYPED, HIGHER], {}, REFUSED, OTHER),
+    ([TYPED, OVERWRITES], {}, REFUSED, REFUSED),
+    ([CODE, OVERWRITES], {}, OWN, REFUSED),
+    *(([one], CTRL_C, REFUSED, OTHER) for one in (CODE, FILE, DATA, ROW, CLIPPING, LOWER)),
+    ([{"trainable": LOADED}], CTRL_C, REFUSED, OTHER),
+    ([{"trainer": "SFTTrainer"}], CTRL_C, REFUSED, OTHER),
+    ([{"trainable": UNKNOWN}], {"retrained": True}, OTHER, OTHER),
+    # Nobody is asked.
+    ([TYPED, RATE], {"joining": True}, OWN, OWN),
+    ([RATE], RESTART, OWN, OTHER),  # a file was edited while the job ran
+    ([{"seed": "1", "trainable": UNKNOWN}], RESTART, OWN, OWN),
+    ([TYPED, {"limits": [0.0]}], {"steps_left": -2}, OWN, OWN),  # it only exports
     # A launch trains with the user's values, or not at all.
     ([RATE], {}, REFUSED, OTHER),
     ([RATE], {"overrides": True}, OWN, OTHER),
-    ([RATE], {"joining": True}, OWN, OWN),
-    ([RATE], RESTART, OWN, OTHER),  # a file was edited while the job ran
-    ([RATE, {"world_size": 4}], {}, OWN, OWN),
-    ([RATE, HIGHER], {}, REFUSED, OTHER),
-    ([RATE, HIGHER], {"overrides": True}, OWN, OWN),
-    ([HIGHER, setting(scheduler__gamma="0.9")], {}, REFUSED, OTHER),
+    ([FILE, RATE, HIGHER], {}, REFUSED, OTHER),
+    ([FILE, HIGHER, setting(scheduler__gamma="0.9")], {}, REFUSED, OTHER),
     ([{"seed": "1"}], {}, REFUSED, OTHER),
-    ([{"seed": "1798916400", "trainable": UNKNOWN}], {}, OWN, OTHER),
-    ([{"seed": "1798916400", "trainable": UNKNOWN}, NEW_JOB], {}, OWN, OTHER),
-    ([{"seed": "1", "trainable": UNKNOWN}], RESTART, OWN, OWN),
-    ([LOWER], {"steps_left": 2}, OWN, OTHER),
     ([LOWER], {"steps_left": -2}, REFUSED, OTHER),
-    ([{"limits": [0.0]}], {"steps_left": -2}, OWN, OWN),  # it only exports
     ([ALPHA], {}, REFUSED, OTHER),
+    ([setting(ParallelLinearAdapter__alpha="16")], {}, REFUSED, OTHER),
     ([{"frozen": LOADED}], {}, REFUSED, OTHER),
     ([{"frozen": LOADED}], RESTART, REFUSED, OTHER),
-    ([{"frozen": LOADED}, HIGHER], {}, REFUSED, REFUSED),
-    # Another folder.
-    ([ELSEWHERE], {}, OWN, OTHER),
-    ([ELSEWHERE, CLIPPING], {}, OTHER, OTHER),
-    ([ELSEWHERE, HIGHER], {}, OTHER, OTHER),
-    ([ELSEWHERE, LOWER], {}, OTHER, OTHER),
-    ([ELSEWHERE, LOWER, {"world_size": 4}], {}, OWN, OTHER),  # the limit follows the ranks
-    ([ELSEWHERE, LOWER, {"world_size": 1}], {}, OTHER, OTHER),
-    ([ELSEWHERE, ROW], {}, OTHER, OTHER),
-    ([ELSEWHERE, RATE, HIGHER], {"overrides": True}, OWN, OWN),  # a branch
-    ([ELSEWHERE, {"frozen": UNKNOWN}], {}, REFUSED, OTHER),
-    ([ELSEWHERE, setting(added="1")], {"same_command": False}, OTHER, OTHER),
-    ([ELSEWHERE, DATA], RESTART, REFUSED, OTHER),
-    ([NEW_JOB, HIGHER], {}, OWN, OWN),
-    ([NEW_JOB, LOWER], {}, OTHER, OTHER),
-    ([NEW_JOB, CLIPPING], {}, OTHER, OTHER),
-    ([NEW_JOB], {"script_ended": False}, OWN, OWN),  # a requeued program's earlier stage
-    ([CLIPPING], DATED, OWN, OTHER),
-    ([HIGHER], DATED, OWN, OWN),
-    ([LOWER], DATED, REFUSED, OTHER),
-    ([LOSS], DATED, REFUSED, OTHER),
-    ([LAYER], DATED, REFUSED, OTHER),
-    ([{"trainer": "SFTTrainer"}], DATED, REFUSED, OTHER),
-    # Drift.
-    ([NEW_JOB, CODE, UPGRADE], {}, OWN, OTHER),
-    ([NEW_JOB, UPGRADE, CLIPPING], {"same_command": True}, OWN, OTHER),  # a new default
-    ([NEW_JOB, UPGRADE, RATE], {"same_command": True}, OTHER, OTHER),
-    ([ELSEWHERE, CODE], {"same_command": False}, OWN, OTHER),
-    ([LAYER, UPGRADE], DATED, OWN, OTHER),
-    ([UPGRADE, HIGHER], {}, OWN, OWN),
-    # The same folder.
-    ([CLIPPING], {}, OWN, OTHER),
-    ([LOSS], {}, OWN, OTHER),
-    ([ROW], {}, OWN, OTHER),
-    ([DATA, HIGHER], {}, OWN, OWN),
-    ([CLIPPING, HIGHER], {}, OWN, OTHER),
-    ([{"frozen": UNKNOWN}], {}, OWN, OTHER),
-    ([{"frozen": UNKNOWN}], {"seeded": False}, OWN, OWN),
-    ([{"frozen": RANDOM}], {}, OWN, OWN),
-    ([{"trainable": UNKNOWN}], {"retrained": True}, OTHER, OTHER),
-    ([HIGHER, {"gone": "its output is gone"}], {}, OTHER, OTHER),
+    # What a trainer is told to load.
+    ([{"set": {START_WEIGHTS: "/base/b"}}], {}, OWN, OTHER),
+    ([{"set": {START_WEIGHTS: "/base/b"}}], {"own_checkpoint": OwnCheckpoint()}, OTHER, OTHER),
+    ([TYPED, {"set": {START_STEP: "8"}}], {}, REFUSED, OTHER),
+    ([{"set": {START_STEP: "None", START_WEIGHTS: "None"}}], {}, OWN, OWN),
+    ([{"set": {START_STEP: None, START_WEIGHTS: None}}], {}, OWN, OWN),
+    ([TYPED, NO_OPTIMIZER], {}, REFUSED, OTHER),
+    ([TYPED, NO_OPTIMIZER], CONTINUE_NEWEST, REFUSED, REFUSED),
+    ([CODE, NO_OPTIMIZER], CONTINUE_NEWEST, OTHER, OTHER),  # an edited recipe
+    ([TYPED, NO_OPTIMIZER], {"run": "new"}, OTHER, OTHER),
+    ([TYPED, NO_OPTIMIZER], {"run": "1", "overrides": True}, OWN, OWN),
+    ([NO_OPTIMIZER], RESTART, OWN, OWN),
+    ([{"set": {LOAD_OPTION + "finetune": "None"}}], {}, OWN, OWN),  # it was for the first launch
+    ([{"set": {LOAD_OPTION + "load_rng": "False"}}], {}, OWN, OWN),  # a release had no record of it
+    ([TYPED, OTHER_LOAD], {}, REFUSED, OTHER),
+    ([OWN_PATH, OTHER_LOAD, NEW_JOB], {"loads_output": True}, OWN, OTHER),
     # The flags.
     ([], {"run": "new"}, OTHER, OTHER),
-    ([NEW_JOB, CODE], {"run": "new", "is_begun": True}, OWN, OTHER),
-    ([CLIPPING], {"run": "new", "is_begun": True}, OTHER, OTHER),
+    ([NEW_JOB, CODE], BEGUN, OWN, OTHER),
+    ([CODE], {**BEGUN, "end": RunEnd.FAILED}, OTHER, OTHER),  # the edit is probably the fix
+    ([FILE], BEGUN, OTHER, OTHER),
+    ([CLIPPING], BEGUN, OTHER, OTHER),
     ([], {"run": "new", **RESTART}, OWN, OWN),
-    ([ELSEWHERE, RATE, LOWER, DATA], {"run": "continue"}, OWN, OWN),
+    ([TYPED, ELSEWHERE, RATE, LOWER, DATA], {"run": "continue", **CTRL_C}, OWN, OWN),
     ([ALPHA], {"run": "continue"}, REFUSED, REFUSED),
+    ([{"frozen": LOADED}, HIGHER], {"run": "continue"}, REFUSED, REFUSED),
     ([RATE], CONTINUE_NEWEST, OWN, REFUSED),
     ([ROW], CONTINUE_NEWEST, OWN, REFUSED),
     ([RATE, LOWER], {**CONTINUE_NEWEST, "steps_left": -2}, REFUSED, REFUSED),
     ([LOWER], {**CONTINUE_NEWEST, "steps_left": -2}, OWN, OWN),
-    ([RATE, HIGHER], CONTINUE_NEWEST, OWN, OWN),
+    ([TYPED, RATE, HIGHER], CONTINUE_NEWEST, OWN, OWN),
     ([CODE, UPGRADE], CONTINUE_NEWEST, OWN, OWN),
     ([RATE, {"limits": [0.0]}], CONTINUE_NEWEST, OWN, OWN),  # it only exports
+    ([TYPED], {"run": "1"}, OWN, REFUSED),
     ([ELSEWHERE, CLIPPING], {"run": "1"}, REFUSED, REFUSED),
     ([ELSEWHERE, CLIPPING], {"run": "1", "overrides": True}, OWN, OWN),
 ]
@@ -231,10 +228,10 @@ def test_the_cases_take_every_cell_of_the_table():
     taken = set()
     for edits, situation, *_ in CASES:
         for facts in (facts_of(edits, ended=ended, **situation) for ended in (False, True)):
-            taken.add((next(one for one in RULES if one.verdict(facts)), facts.finished))
-    cells = {(one, False) for one in RULES if one.unfinished}
-    cells |= {(one, True) for one in RULES if one.finished}
-    assert not {(rule.launch, finished) for rule, finished in cells - taken}
+            row = next(one for one in RULES if one.applies(facts) and one.cells[1 + facts.finished])
+            taken.add((row.cells[0], facts.finished))
+    rows = (one.cells for one in RULES)
+    assert taken == {(row[0], ended) for row in rows for ended in (False, True) if row[1 + ended]}
 
 
 FOLD = msgspec.structs.replace(SAVED, loop={"i": "1", "fold": "1"}, position=1)
@@ -259,7 +256,7 @@ def test_a_programs_other_trainers_keep_their_state(edits, situation, unfinished
     assert list(map(verdict, found)) == [unfinished, finished]
 
 
-def test_the_launch_is_compared_with_the_run_in_its_folder_that_is_most_like_it():
+def test_the_launch_is_compared_with_the_run_with_its_inputs_or_its_folder_or_the_newest():
     def chosen(edits, **situation):
         saved = [facts_of(one).now for one in ([], [RATE], [ELSEWHERE], [folder("last"), CLIPPING])]
         found = [
@@ -267,8 +264,8 @@ def test_the_launch_is_compared_with_the_run_in_its_folder_that_is_most_like_it(
         ]
         return nearest(found).record.number
 
-    assert [chosen(one) for one in ([], [RATE], [CLIPPING], [ELSEWHERE, RATE])] == [1, 2, 2, 3]
-    assert chosen([folder("fresh"), CODE]) == 4  # the others were left behind
+    assert [chosen(one) for one in ([], [RATE], [TYPED], [ELSEWHERE, RATE])] == [1, 2, 2, 3]
+    assert chosen([folder("fresh")]) == 4
     assert (chosen([], run="continue"), chosen([], run="3")) == (4, 3)
 
 
@@ -286,19 +283,19 @@ def test_a_limit_in_steps_is_compared_with_one_in_epochs(recorded):
 
 def test_a_rate_that_an_earlier_version_has_overruled_is_no_new_value():
     edited = facts_of([RATE]).now
-    overruled = {"in_effect": {"learning_rate": "0.1", "optimizer.lr": "0.1"}}.items()
-    for edits, expected in (([RATE], [OWN, OTHER]), ([], [OWN, OWN])):
+    overruled = {"in_effect": {"optimizer.lr": "0.1"}}.items()
+    for edits in ([RATE], []):
         found = (
             facts_of(edits, saved=edited, ended=one, record=overruled) for one in (False, True)
         )
-        assert list(map(verdict, found)) == expected
+        assert list(map(verdict, found)) == [OWN, OWN]
 
 
 def test_a_line_names_three_differences_and_a_schedule_that_has_run():
     facts = facts_of([CODE, CLIPPING, HIGHER, UPGRADE, RATE])
     assert what_differs(facts) == (
-        "learning_rate is 0.2, and was 0.1; max_grad_norm is 2, and was 1; the limit is 20, and "
-        "was 10; and 3 more"
+        "optimizer.lr is 0.2, and was 0.1; max_grad_norm is 2.0, and was 1.0; the limit is 20, and "
+        "was 10; and 2 more"
     )
     line = messages.continues(RankEnvironment(), facts_of([HIGHER]), 10, "the checkpoint")
     assert "The first 10 steps have followed the schedule for the old limit" in line
@@ -373,9 +370,9 @@ def test_new_goes_on_until_the_script_has_ended_or_the_user_stops_it(tmp_path):
     assert token(ended=True) == "t"  # its evaluation has failed
     write_end(tmp_path, "t", RunEnd.SCRIPT_ENDED)
     assert [token(ended=False), token(ended=True)] == ["t", ""]  # the first has only paused
-    stopped_by_hand(tmp_path, "2", ["b"])
+    record_end(tmp_path, "2", ["b"], RunEnd.BY_HAND)
     assert token(ended=False) == "t"
-    stopped_by_hand(tmp_path, "2", ["a"])
+    record_end(tmp_path, "2", ["a"], RunEnd.BY_HAND)
     assert token(ended=False) == ""
 
 

@@ -5,7 +5,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from test_launch_sequences import SESSION, TRAINER, Plan, run_launch
+from toy_project import SESSION, TRAINER, Plan, run_launch
 
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.launch.cli.checkpoints import checkpoints
@@ -48,7 +48,7 @@ def test_a_smoke_test_stays_in_the_history_of_the_run_that_has_continued_it(loop
     run_launch(Plan(steps=4), loop, 0, "auto")
     clause = "the first 4 steps had other data and another limit (--steps=4 -> --steps=8)"
 
-    (choice,) = run_launch(real, loop, 1, "auto", stop_after=2).choices
+    (choice,) = run_launch(real, loop, 1, "continue", stop_after=2).choices
     assert choice.history == clause
     assert choice.new_run.startswith("ftrain launch --new train.py --lr=0.1 ")
     for outcome in ("continued", "restored"):
@@ -65,7 +65,7 @@ def test_a_smoke_test_stays_in_the_history_of_the_run_that_has_continued_it(loop
 @loops
 def test_a_state_from_before_a_change_does_not_have_it(loop, capsys):
     run_launch(Plan(), loop, 0, "auto", stop_after=3)
-    run_launch(Plan(gain=0.5), loop, 1, "auto", stop_after=2)
+    run_launch(Plan(gain=0.5), loop, 1, "continue", stop_after=2)
     assert "the first 3 steps had other settings (--gain=1.0 -> --gain=0.5)" in exported(capsys)
     assert "the first" not in exported(capsys, "--step=3")
     assert checkpoints(["rollback", STORE, "--step=3"]) == 0
@@ -76,7 +76,8 @@ def test_a_state_from_before_a_change_does_not_have_it(loop, capsys):
 @loops
 def test_a_change_that_has_reached_no_step_is_not_kept(loop):
     run_launch(Plan(), loop, 0, "auto", stop_after=3)
-    assert run_launch(Plan(gain=0.5), loop, 1, "auto", stop_after=0).steps == []
+    seen = run_launch(Plan(gain=0.5), loop, 1, "continue", stop_after=0)
+    assert (seen.stopped, seen.steps) == (True, [])
     assert run_launch(Plan(), loop, 2, "auto").steps[0] == 3
     assert history() == []
 
@@ -84,7 +85,7 @@ def test_a_change_that_has_reached_no_step_is_not_kept(loop):
 @loops
 def test_a_new_job_and_a_librarys_upgrade_are_no_changes(loop):
     run_launch(Plan(folder="job-{job}"), loop, 0, "auto", stop_after=3)
-    seen = run_launch(Plan(folder="job-{job}", library=2, logging=1), loop, 1, "auto")
+    seen = run_launch(Plan(folder="job-{job}", library=2), loop, 1, "auto")
     assert (seen.steps[0], seen.choices[0].history, history()) == (3, "", [])
 
 
@@ -107,8 +108,8 @@ def test_a_new_output_folder_is_named_as_the_reason():
     run_launch(Plan(), TRAINER, 0, "auto")
     shown = run_launch(Plan(folder="b"), TRAINER, 1, "auto").shown
     assert (
-        "because it has another output folder than run 1 (output out/a), which has finished: "
-        "--output_dir=out/a -> --output_dir=out/b. The earlier runs' checkpoints are kept"
+        "because it has another output folder than run 1 (output out/a): "
+        "the output folder is out/b, and was out/a. The earlier runs' checkpoints are kept"
     ) in shown
 
 
