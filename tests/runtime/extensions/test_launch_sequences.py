@@ -120,8 +120,9 @@ class Reference:
             return self._with_new(launch.plan)
         if launch.flag != "continue":
             return "number", next(one for one in self.runs if one.number == int(launch.flag))
-        run = self.runs[-1]
-        if launch.plan.steps <= run.step and run.differs(launch.plan) & NEED_A_STEP:
+        run, plan = self.runs[-1], launch.plan
+        found = run.differs(plan) - ({"seed"} if plan.seed is None else set())  # it asks for none
+        if plan.steps <= run.step and found & NEED_A_STEP:
             return "--continue without a step", REFUSED
         return "--continue", run
 
@@ -253,9 +254,10 @@ class Sequence:
     def _check_new_run(self, launch, seen, models):
         assert seen.steps == list(range(launch.plan.steps))[: launch.stop_after]
         assert seen.rates == {launch.plan.lr}
-        if launch.flag != "new":
-            assert models.items() <= saved_models().items(), "it has overwritten a model"
-        elif not models.items() <= saved_models().items():
+        # Another folder has at most a copy, from a launch that has only got a run's state.
+        folders = {folder_of(one.last.plan, one.last.job) for one in self.reference.runs}
+        if any(folder in folders for folder, _ in models.items() - saved_models().items()):
+            assert launch.flag == "new", "it has overwritten a run's model"
             self.counts["--new overwrites"] += 1
         if launch.plan.seed is None:
             others = [one.initial for one in self.reference.runs if one.last.plan.seed is None]
