@@ -204,7 +204,7 @@ show(session.step, session.updates)
 """
     assert run(tmp_path, setup + loop.replace("TOTAL", "5")).returncode == 75
     assert run(tmp_path, setup + loop.replace("TOTAL", "5")).stdout.endswith(" 15 5\n")
-    longer = run(tmp_path, setup + loop.replace("TOTAL", "7"))
+    longer = run(tmp_path, setup + loop.replace("TOTAL", "7, config=['launch.run=continue']"))
     assert longer.stdout == run(tmp_path, setup + plain).stdout != ""
     assert "in no snapshot" not in longer.stderr
 

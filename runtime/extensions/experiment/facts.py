@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, IntEnum, auto
 
 from ftrain.runtime.extensions.experiment.differences import Difference, distinct
@@ -102,6 +102,15 @@ class Changes:
     def meaning(self) -> tuple[Difference, ...]:
         """The settings under which the saved weights would compute something else."""
         return tuple(one for one in self.values if one.changes_meaning)
+
+    def without_limit(self) -> Changes:
+        """Without the arguments and variables that only give the limit."""
+        limits = self.limits and self.limits.numbers
+        arguments, edits = (
+            tuple(one for one in found if not (limits and one.numbers == limits))
+            for found in (self.arguments, self.edits)
+        )
+        return replace(self, arguments=arguments, edits=edits)
 
     def texts(self) -> list[str]:
         """Descriptions of the changes, the most telling ones first."""

@@ -543,7 +543,7 @@ class Experiment(Owner):
         self._say_held()
         if self._own is not None:  # for the restart check
             facts = self.comparison.facts(self._own.number)
-            changes = facts.changes
+            changes = facts.changes.without_limit()
             names = [one.name for one in (*changes.values, *changes.edits)]
             names += ["the command"] * bool(changes.arguments)
             # In a restart only the samples count: an attribute may be of the process.

@@ -43,12 +43,11 @@ def past_change(facts: Facts, step: int) -> PastChange | None:
     """
     changes = worth_naming(facts)
     rest = _beyond_arguments(changes)
-    limits = changes.limits and changes.limits.numbers
-    arguments = [one for one in changes.arguments if not (limits and one.numbers == limits)]
-    settings = [one for one in changes.edits if not one.is_code]
+    inputs = changes.without_limit()
+    settings = [*inputs.arguments, *(one for one in inputs.edits if not one.is_code)]
     found = {
         OTHER_DATA: changes.data or changes.content,
-        "other settings": arguments or changes.values or changes.trainer or settings,
+        "other settings": settings or changes.values or changes.trainer,
         ANOTHER_LIMIT: changes.limits,
         "other initial weights": changes.trainable,
         "other code": any(one.is_code for one in changes.edits),
