@@ -5,14 +5,17 @@ The data and the loaded weights are inputs too, and have digests of their own.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shlex
 import sys
 import time
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice, product
 from pathlib import Path
 
 import xxhash
@@ -44,6 +47,11 @@ from ftrain.runtime.script.guesses import Rules, is_credential
 _UNSET = Input("", "")
 _COMMAND = "the command"
 _ORDER = "the order of the arguments"
+_TEXT_MAX = 1 << 18
+_FRACTIONS_MAX = 512
+_FRACTION = re.compile(
+    rb"(?<![\w.#])(?:\d{0,6}\.\d{1,12}(?:[eE]-\d\d?)?|\d{1,6}[eE]-\d\d?)(?![\w.])"
+)
 _CONFIGURED_VARIABLE = re.compile(rb"\$\{(?:oc\.env:|env:)?\s*([A-Z_][A-Z0-9_]*)\b")
 
 
@@ -154,6 +162,12 @@ def other_arguments(saved: Record, now: Identity) -> OtherInputs:
 # ---- all inputs
 
 
+def edited_fractions(before: Inputs | None, after: Inputs | None) -> list[tuple[float, float]]:
+    """Each number with a fraction that only ``before`` has, with each that only ``after`` has."""
+    old, new = (Counter(one.fractions if one else ()) for one in (before, after))
+    return list(product(old - new, new - old))
+
+
 class LaunchInputs:
     """The inputs of the Session or trainer that is being set up, on the rank that chooses."""
 
@@ -165,7 +179,7 @@ class LaunchInputs:
         # What the script itself has put there, such as a tracker's run id, is no input.
         self._environment = READS.environment or current_environment()
         self._sources = Sources(began_s or None)
-        self._roots = self._sources.script_folder, os.getcwd()
+        self._roots = os.path.dirname(self._sources.script_path) or os.getcwd(), os.getcwd()
         READS.watch_files()
         for word in script_arguments():
             if word.startswith("@"):  # argparse's fromfile_prefix_chars
@@ -207,18 +221,20 @@ class LaunchInputs:
         self._sources.update()
         files = self._files()
         names = READS.variables | self._sources.variables
-        for path in files.values():
-            if not path.endswith(
-                (".json", ".txt")
-            ):  # these have no interpolation, and may be large
-                found = _CONFIGURED_VARIABLE.findall(read_file(path) or b"")
-                names.update(map(bytes.decode, found))
+        # A large file is a vocabulary or data.
+        texts = [text for path in files.values() if len(text := read_file(path) or b"") < _TEXT_MAX]
+        names.update(one.decode() for text in texts for one in _CONFIGURED_VARIABLE.findall(text))
+        variables = {name: self._variable(name) for name in sorted(filter(_counts, names))}
+        typed = " ".join((*script_arguments(), *(one.text for one in variables.values())))
+        texts[:0] = typed.encode(errors="replace"), read_file(self._sources.script_path) or b""
+        fractions = (float(one) for text in texts for one in _FRACTION.findall(text))
         return Inputs(
             arguments=_stored(_options(script_arguments(), _outputs_of(now))),
             script=self._sources.script,
             sources=dict(self._sources.digests),
             files={name: READS.files[path] for name, path in files.items()},
-            variables={name: self._variable(name) for name in sorted(filter(_counts, names))},
+            variables=variables,
+            fractions=tuple(islice(filter(math.isfinite, fractions), _FRACTIONS_MAX)),
             checkpoints=tuple(sorted(map(self.name_of, list(READS.checkpoints)))),
             read_s=self._read_s,
         )

@@ -52,7 +52,11 @@ from ftrain.runtime.extensions.experiment.choice import (
 )
 from ftrain.runtime.extensions.experiment.comparison import Comparison
 from ftrain.runtime.extensions.experiment.facts import Changes, Facts, Limit, Situation
-from ftrain.runtime.extensions.experiment.inputs import OtherInputs, other_arguments
+from ftrain.runtime.extensions.experiment.inputs import (
+    OtherInputs,
+    edited_fractions,
+    other_arguments,
+)
 from ftrain.runtime.extensions.experiment.new_values import NewValues
 from ftrain.runtime.extensions.experiment.program import PROGRAM, History, TrainerCall
 from ftrain.runtime.extensions.experiment.records import (
@@ -178,9 +182,11 @@ class Experiment(Owner):
 
     def edited_numbers(self) -> list[tuple[float, float]]:
         """See :meth:`Owner.edited_numbers`."""
-        changes = self.comparison.facts(self._own.number).changes if self._own else Changes()
-        edits = *changes.arguments, *changes.edits, *changes.values
-        return [one.numbers for one in edits if one.numbers]
+        if self._own is None:
+            return []
+        changes = self.comparison.facts(self._own.number).changes
+        edits = (one.numbers for one in (*changes.arguments, *changes.values) if one.numbers)
+        return [*edits, *edited_fractions(self._own.identity.inputs, self.record.identity.inputs)]
 
     @property
     def only_restores(self) -> bool:

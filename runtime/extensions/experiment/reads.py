@@ -164,16 +164,17 @@ class Reads:
 
     @guarded(FINGERPRINTS)
     def _note_open(self, file: Any = None, mode: str = "r", *_: Any, **__: Any) -> None:
-        is_read = "r" in mode and "+" not in mode
-        if (is_read and not self._in_set_up) or not isinstance(file, str | bytes | os.PathLike):
+        is_read = "r" in mode and self._in_set_up
+        is_written = "r" not in mode or "+" in mode
+        if not ((is_read or is_written) and isinstance(file, str | bytes | os.PathLike)):
             return
         name = os.fsdecode(file)
-        if not is_read:
-            self._note_write(name)
-        elif is_configuration(name):
+        if is_read and is_configuration(name):
             self.note_read(os.path.abspath(name))
-        elif Path(name).suffix in Rules.WEIGHTS_SUFFIXES:
+        elif is_read and Path(name).suffix in Rules.WEIGHTS_SUFFIXES:
             self.note_checkpoint(name)
+        if is_written:
+            self._note_write(name)
 
     @guarded(FINGERPRINTS)
     def _note_module(self, name: str, location: Any = None, *_: Any, **__: Any) -> None:

@@ -55,6 +55,8 @@ class Inputs(msgspec.Struct, frozen=True, kw_only=True):
     files: dict[str, Input] = {}
     variables: dict[str, Input] = {}
     checkpoints: tuple[str, ...] = ()  # the files of weights that the run's first launch has read
+    # Those in the arguments, variables, script and files, for ``Owner.edited_numbers``.
+    fractions: tuple[float, ...] = ()
     read_s: float = 0.0  # Unix time
 
 

@@ -67,23 +67,21 @@ class Sources:
         self._seen: set[str] = set()
         self._module_count = 0
         self.update()
-        known = set(self._paths.values())
-        for frame in script_frames():  # code that was executed, and not imported
-            if (path := frame.f_code.co_filename) not in known and is_own_file(path):
-                self._add(os.path.basename(path), path)
+        main = _file_of("__main__")
+        # The main module's name among the digests; "" if it is not the user's.
+        self.script = next((name for name, path in self._paths.items() if path == main), "")
+        for frame in script_frames():  # a script that was executed, as by runpy
+            path = frame.f_code.co_filename
+            if is_own_file(path) and not self.has(path := os.path.abspath(path)):
+                self._add(name := os.path.basename(path), path)
+                self.script = self.script or name * self.has(path)
         if text := _interactive_code():
             self.digests[INTERACTIVE] = xxhash.xxh32_hexdigest(ascii(text).encode())
 
     @property
-    def script_folder(self) -> str:
-        """The main module's folder, or else the working directory."""
-        return os.path.dirname(self._paths.get(self.script, "")) or os.getcwd()
-
-    @property
-    def script(self) -> str:
-        """The main module's name among the digests; "" if it is not the user's."""
-        path = _file_of("__main__")
-        return next((name for name, one in self._paths.items() if one == path), "")
+    def script_path(self) -> str:
+        """The main module's file; "" if it is not the user's."""
+        return self._paths.get(self.script, "")
 
     def has(self, path: str) -> bool:
         """Whether this file is one of them."""

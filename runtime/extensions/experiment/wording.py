@@ -55,7 +55,7 @@ def past_change(facts: Facts, step: int) -> PastChange | None:
     kinds = tuple(kind for kind, differs in found.items() if differs)
     if not kinds:
         return None
-    others = *distinct(rest.values), *filter(None, [rest.limits]), *changes.edits
+    others = *distinct(rest.values), *filter(None, [rest.limits]), *rest.edits
     details = [
         _before_and_after(one) if isinstance(one, Difference) else str(one)
         for one in (*_arguments(facts), *others)
@@ -97,6 +97,7 @@ def _beyond_arguments(changes: Changes) -> Changes:
         changes,
         arguments=(),
         values=tuple(filter(adds_something, changes.values)),
+        edits=changes.without_limit().edits,
         limits=changes.limits if changes.limits and adds_something(changes.limits) else None,
     )
 

@@ -170,7 +170,7 @@ def test_no_sample_is_repeated_or_left_out_when_the_number_of_ranks_changes(tmp_
     """50 samples: 5 steps of two ranks take 20, 3 steps of three 18, and 6 steps of one 12."""
     for ranks, first, total in ((2, 0, 5), (3, 5, 8), (1, 8, 14)):
         source = SAMPLES.replace("TOTAL", str(total))
-        with launched(tmp_path, source, "--nproc-per-node", str(ranks)) as launch:
+        with launched(tmp_path, source, "--continue", "--nproc-per-node", str(ranks)) as launch:
             assert launch.wait() == 0, launch.shown
         assert f"at step {first}" in launch.shown
         assert (f"resharding to {ranks}" in launch.shown) == (first > 0)

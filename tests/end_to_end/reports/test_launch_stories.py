@@ -125,10 +125,10 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     saved = re.search(r"with step (\d+) saved", launch.shown)
     assert saved
     assert read_status(launch.run_dir).past == PastStatus(75, int(saved[1]), int(saved[1]), "")
-    begin = f"found the checkpoint of step {saved[1]}; whether to continue it is decided once"
+    begin = f"found the checkpoint of step {saved[1]}"
     steps = int(saved[1]) + 5
     monkeypatch.setenv("STEPS", str(steps))
-    again = run_launch(tmp_path)
+    again = run_launch(tmp_path, "--continue")
     assert f"trained to step {steps}" in again.shown
     assert re.search(rf"summary: 5 steps? in .*, up to step {steps};", again.shown)
     assert f"run directory {again.run_dir}; {begin}" in again.shown

@@ -52,7 +52,8 @@ def work(rank, hook, steps):
         model.register_comm_hook(state, post_localSGD_hook.post_localSGD_hook)
     if hook == "builtin":
         model._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
-    loop = range(9) if steps == "plain" else make(int(steps)).steps()
+    config = ["launch.run=continue"]
+    loop = range(9) if steps == "plain" else make(int(steps), config=config).steps()
     if hook == "after the session":
         model.register_comm_hook({"calls": 0}, scaled)
     for _ in loop:
@@ -78,19 +79,25 @@ def test_communication_hooks_resume_exactly(tmp_path, hook):
 
 def test_a_changed_rate_is_refused_and_can_be_applied(tmp_path):
     body = """
-optimizer.param_groups[0]["lr"] = float(sys.argv[1])
+rate, steps, overrides = eval(open("settings").read())  # as from a sweep's server
+optimizer.param_groups[0]["lr"] = rate
 try:
-    for _ in make(int(sys.argv[2]), override_hyperparameters="new" in sys.argv).steps():
+    for _ in make(steps, override_hyperparameters=overrides).steps():
         train(torch.randn(4, 8))
 except ftrain.StateError as error:
     print(error)
 print(optimizer.param_groups[0]["lr"])
 """
-    run(tmp_path, body, "0.01", "2")
-    refused = run(tmp_path, body, "0.5", "4").stdout
+
+    def run_with(*settings):
+        (tmp_path / "settings").write_text(repr(settings))
+        return run(tmp_path, body).stdout
+
+    run_with(0.01, 2, False)
+    refused = run_with(0.5, 4, False)
     assert "optimizer.lr is 0.5, and was 0.01" in refused
     assert "continuing would ignore a new value" in refused
-    assert run(tmp_path, body, "0.5", "6", "new").stdout == "0.5\n"
+    assert run_with(0.5, 6, True) == "0.5\n"
 
 
 @pytest.mark.parametrize(

@@ -57,11 +57,11 @@ def fit(trainer):
     trainer.fit(model, torch.utils.data.DataLoader(torch.randn(samples, 4), 2, shuffle=True))
     print("WEIGHTS", trainer.global_step, model.layers[1].weight.tolist())
 
-samples = 12 if sys.argv[1] == "other data" else 10
-stop_at = 7 if sys.argv[1] == "stop" else -1
-if sys.argv[1] == "plain":
+samples = 12 if open("mode").read() == "other data" else 10
+stop_at = 7 if open("mode").read() == "stop" else -1
+if open("mode").read() == "plain":
     fit(lightning())
-elif sys.argv[1] != "refusals":
+elif open("mode").read() != "refusals":
     fit(ftrain.attach(lightning()))
 else:
     from ftrain.runtime.base.patching.catalog import Feature, missing
@@ -207,7 +207,8 @@ else:
 
 
 def python(folder, mode):
-    with start_python(folder, mode, stdout=PIPE, stderr=PIPE, text=True) as process:
+    (folder / "mode").write_text(mode)  # no argument, so that the command stays the same
+    with start_python(folder, stdout=PIPE, stderr=PIPE, text=True) as process:
         output = process.communicate()
     return CompletedProcess(mode, process.returncode, *output)
 

@@ -21,7 +21,10 @@ def train(folder, data, total, stage=0, **objects):
     """The samples of the steps up to ``total``."""
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.AdamW(model.parameters())
-    config = {"launch": {"run_dir": str(folder)}, "checkpoint": {"data_stage": stage}}
+    config = {
+        "launch": {"run_dir": str(folder), "run": "continue"},
+        "checkpoint": {"data_stage": stage},
+    }
     seen = []
     with ftrain.Session(
         model=model, optimizer=optimizer, data=data, total_steps=total, config=config, **objects

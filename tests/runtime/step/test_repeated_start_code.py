@@ -179,3 +179,12 @@ def test_what_a_continued_script_changes_on_purpose(tmp_path, first, second, wei
     assert continued.found["seen"] == [(weight, rate)]
     assert told in continued.shown
     assert launch(script, ["3", *second.split()], "continue").found["seen"] == [(weight, rate)]
+
+
+@pytest.mark.slow
+def test_a_continued_script_gets_a_rate_that_was_edited_in_its_source(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(SCRIPT.replace("= rate *", "= 0.4 *"))
+    launch(script, ["1", "0", "1"])
+    script.write_text(SCRIPT.replace("= rate *", "= 0.1 *"))
+    assert launch(script, ["2", "0", "1"], "continue").found["seen"] == [(1.0, 0.05)]

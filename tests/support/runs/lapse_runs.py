@@ -39,7 +39,9 @@ def stop_and_resume(launch, device, *tokens, ranks):
     saved = launch.events("published")[-1]["version"]["step"]
     assert saved == completed(launch) // 2 * 2
     (launch.folder / "broken").unlink()
-    again = run_launch(launch.folder, *tokens, script=JOB, arguments=(device, saved + 6))
+    again = run_launch(
+        launch.folder, "--continue", *tokens, script=JOB, arguments=(device, saved + 6)
+    )
     assert again.events("running")[0]["first_step"] == saved
     assert again.shown.count("equal: True") == ranks
 
