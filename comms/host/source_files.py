@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import sysconfig
+import zlib
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 FileStamp = tuple[bytes, int, int]  # path, modification time, size
 
+_NOT_BUILT_HERE = re.compile(rb'"archive_info"|"editable":\s*true')  # in direct_url.json
 _LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
 _LIBRARY_ROOTS = (
     os.path.join(sysconfig.get_path("stdlib"), ""),
@@ -64,6 +67,25 @@ def installed_in(folder: Path) -> frozenset[str]:
                 lines = (folder / name / "RECORD").read_text("utf-8", "replace").splitlines()
                 found.update(line.partition(",")[0] for line in lines)
     return frozenset(found | {path.partition("/")[0] for path in found})
+
+
+@cache
+def built_from_source(folder: str) -> dict[str, str]:
+    """The top-level packages in ``folder`` that were installed from a folder or a repository.
+
+    Each has a digest of its files, from the hashes in the installer's record.
+    """
+    lines: dict[str, list[str]] = {}
+    for origin in Path(folder).glob("*.dist-info/direct_url.json"):
+        with suppress(OSError):
+            is_conda = "conda" in origin.with_name("INSTALLER").read_text("utf-8", "replace")
+            if is_conda or _NOT_BUILT_HERE.search(origin.read_bytes()):
+                continue
+            for line in origin.with_name("RECORD").read_text("utf-8", "replace").splitlines():
+                if ",sha256=" in line and ".so," not in line:  # each host may compile its own
+                    package = line.partition(",")[0].partition("/")[0].removesuffix(".py")
+                    lines.setdefault(package, []).append(line)
+    return {name: f"{zlib.crc32(ascii(sorted(one)).encode()):08x}" for name, one in lines.items()}
 
 
 def stamp_file(path: str | bytes) -> FileStamp:

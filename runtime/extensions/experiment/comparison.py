@@ -89,7 +89,7 @@ class Comparison:
     def inputs(self) -> LaunchInputs | None:
         """None on other ranks than 0, or if the comparison is turned off."""
         if self._inputs is None and self._environment.rank == 0:
-            self._inputs = guarded(FINGERPRINTS)(LaunchInputs)(self._environment, self._directory)
+            self._inputs = guarded(FINGERPRINTS)(LaunchInputs)(self._environment)
         return self._inputs if is_on(FINGERPRINTS) else None
 
     @guarded(FINGERPRINTS)
@@ -119,7 +119,7 @@ class Comparison:
 
     @guarded(FINGERPRINTS)
     def record_rewritten(self, directory: Path) -> None:
-        """This start ends without training: what its set-up has written is no edit either."""
+        """Update the digests of the script's own files, which a set-up or a kill outdates."""
         if self._inputs is not None:
             READS.on_write = None
             record_written(directory, self._inputs.rewritten(self._written))

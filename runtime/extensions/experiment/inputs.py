@@ -171,11 +171,10 @@ def edited_fractions(before: Inputs | None, after: Inputs | None) -> list[tuple[
 class LaunchInputs:
     """The inputs of the Session or trainer that is being set up, on the rank that chooses."""
 
-    def __init__(self, environment: RankEnvironment, directory: str) -> None:
+    def __init__(self, environment: RankEnvironment) -> None:
         context = environment.context
         self._read_s = time.time()
         began_s = context and self._read_s - (time.monotonic_ns() - context.start_ns) / 1e9
-        self._ftrains = [os.path.abspath(one) for one in (environment.run_dir, directory)]
         # What the script itself has put there, such as a tracker's run id, is no input.
         self._environment = READS.environment or current_environment()
         self._sources = Sources(began_s or None)
@@ -210,8 +209,7 @@ class LaunchInputs:
 
     def _files(self) -> dict[str, str]:
         """The paths of the configuration files that were read, by their names."""
-        paths = (path for path in list(READS.files) if not _is_inside(path, self._ftrains))
-        return {self.name_of(path): path for path in paths if not self._sources.has(path)}
+        return {self.name_of(one): one for one in list(READS.files) if not self._sources.has(one)}
 
     def _variable(self, name: str) -> Input:
         return _input(self._environment[name]) if name in self._environment else _UNSET
@@ -257,10 +255,10 @@ class LaunchInputs:
         return {self.name_of(path): path for path in paths}
 
     def rewritten(self, written: Mapping[str, str]) -> dict[str, str]:
-        """The new digests of the files that were still as earlier launches had ``written``."""
+        """The present digests of the files that were still as earlier launches had ``written``."""
         return {
             name: found.text
-            for name, path in self.written().items()
+            for name, path in (self._files() | self.written()).items()
             if name in written and (found := digest_file(path))
             if path not in READS.files or written[name] in ("", READS.files[path].text)
         }

@@ -84,6 +84,7 @@ class ExperimentObserver(StepObserver):
         """Keep a list of the files that the script writes, which a later launch may read."""
         inputs, directory = self._experiment.comparison.inputs, self._experiment.claimed_directory()
         if inputs is not None:
+            self._experiment.comparison.record_rewritten(directory)
             READS.on_write = partial(_record_writes, directory, inputs, has_ended=False)
             READS.on_write()
             PROGRAM.at_end(partial(_record_writes, directory, inputs, has_ended=True))

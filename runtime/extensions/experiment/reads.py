@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import xxhash
@@ -35,7 +36,7 @@ _TEXT_BYTES_MAX = 1 << 18  # a larger file is not searched for job ids and times
 # A line with one setting, in YAML, JSON, TOML and their like.
 _ENTRY = re.compile(r"""^[ \t"']*([\w.-]+)["' ]*[:=] *["']?[^\s,]*,? *$""", re.MULTILINE)
 _MAPPING_FILES = ("<frozen os>", "<frozen _collections_abc>", os.__file__)
-_FRAMES_TO_READER = 3  # from _note_variable, through its guard and the wrapper
+_FRAMES_TO_READER = 3  # from a method that notes a read, through its guard and the wrapper
 
 
 def read_file(path: str) -> bytes | None:
@@ -77,6 +78,17 @@ def _is_hidden(path: str) -> bool:
     folder = Path(path).parent
     own = Path.cwd().parts
     return any(part.startswith(".") and part not in own for part in folder.parts)
+
+
+def _is_ftrains(frame: FrameType | None) -> bool:
+    """Whether ftrain opens a file from this frame, perhaps through the standard library."""
+    package = ""
+    while frame is not None:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in sys.stdlib_module_names:
+            break
+        frame = frame.f_back
+    return package == "ftrain"
 
 
 class Reads:
@@ -169,16 +181,21 @@ class Reads:
         if not ((is_read or is_written) and isinstance(file, str | bytes | os.PathLike)):
             return
         name = os.fsdecode(file)
-        if is_read and is_configuration(name):
-            self.note_read(os.path.abspath(name))
-        elif is_read and Path(name).suffix in Rules.WEIGHTS_SUFFIXES:
+        if is_read and Path(name).suffix in Rules.WEIGHTS_SUFFIXES:
             self.note_checkpoint(name)
+        elif (
+            is_read and is_configuration(name) and not _is_ftrains(sys._getframe(_FRAMES_TO_READER))
+        ):
+            self.note_read(os.path.abspath(name))
         if is_written:
             self._note_write(name)
 
     @guarded(FINGERPRINTS)
-    def _note_module(self, name: str, location: Any = None, *_: Any, **__: Any) -> None:
-        self._note_open(location)
+    def _note_module(self, module: str = "", location: Any = None, *_: Any, **__: Any) -> None:
+        if isinstance(location, str | os.PathLike) and is_configuration(
+            name := os.fsdecode(location)
+        ):
+            self.note_read(os.path.abspath(name))
 
     @guarded(FINGERPRINTS)
     def _note_rename(self, src: Any, dst: Any, *_: Any, **__: Any) -> None:

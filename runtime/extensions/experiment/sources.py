@@ -14,7 +14,7 @@ from types import ModuleType
 
 import xxhash
 
-from ftrain.comms.host.source_files import FileStamp, is_own_file, stamp_file
+from ftrain.comms.host.source_files import FileStamp, built_from_source, is_own_file, stamp_file
 from ftrain.runtime.extensions.experiment.reads import READS, is_configuration, read_file
 from ftrain.runtime.script.frames import script_frames
 from ftrain.runtime.script.modules import globals_of, is_scripts
@@ -75,6 +75,7 @@ class Sources:
             if is_own_file(path) and not self.has(path := os.path.abspath(path)):
                 self._add(name := os.path.basename(path), path)
                 self.script = self.script or name * self.has(path)
+        self.digests |= _own_packages()
         if text := _interactive_code():
             self.digests[INTERACTIVE] = xxhash.xxh32_hexdigest(ascii(text).encode())
 
@@ -139,6 +140,12 @@ def _is_users(name: str, path: str) -> bool:
         return False
     package = name.partition(".")[0]
     return not _file_of(package) or is_scripts(package)
+
+
+def _own_packages() -> dict[str, str]:
+    """Digests of the imported packages that were installed from a folder or a repository."""
+    listed = (package for entry in sys.path for package in built_from_source(str(entry)).items())
+    return {f"{name}/": one for name, one in listed if name in sys.modules and name != "ftrain"}
 
 
 def _interactive_code() -> str:

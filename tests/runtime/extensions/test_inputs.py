@@ -23,8 +23,10 @@ from msgspec.structs import replace
 from stored_texts import leaks
 
 import ftrain
+from ftrain.comms.host.source_files import built_from_source
 from ftrain.runtime.extensions.experiment import sources, weights
 from ftrain.runtime.extensions.experiment.inputs import other_arguments
+from ftrain.runtime.extensions.experiment.outputs import Outputs
 from ftrain.runtime.extensions.experiment.reads import READS
 from ftrain.runtime.extensions.experiment.records import read_trainers
 from ftrain.runtime.integrations.attach import connect
@@ -598,3 +600,46 @@ def test_the_files_of_hydras_groups_count(start):
     assert [start(HYDRA_FULL_ERROR="1").outcome for _ in range(2)] == [NEW, COMPLETE]
     write("conf/loss/plain.yaml", "gain: 2")
     assert start(HYDRA_FULL_ERROR="1").differs == "the file conf/loss/plain.yaml has changed"
+
+
+def test_a_configuration_in_the_run_directory_counts():
+    write("run/a.yaml", "gain: 1")
+    script("Path('run/a.yaml').read_text()")
+    launched(stop_at=3)
+    assert launched(stop_at=4).outcome == CONTINUED
+    write("run/a.yaml", "gain: 2")
+    assert launched().differs == "the file run/a.yaml has changed"
+
+
+def test_a_default_configuration_that_a_killed_script_has_written_counts_from_then_on():
+    script("os.path.exists('a.yaml') or Path('a.yaml').write_text('1'); open('a.yaml').close()")
+    launched(stop_at=2)
+    outputs = Outputs.read("run/checkpoints")
+    replace(outputs, written=dict.fromkeys(outputs.written, "")).write(Path("run/checkpoints"))
+    assert launched(stop_at=4).outcome == CONTINUED
+    write("a.yaml", "2")
+    assert launched().differs == "the file a.yaml has changed"
+
+
+@pytest.mark.parametrize(
+    ("origin", "outcome"),
+    [
+        ({"dir_info": {}}, NEW),
+        ({"vcs_info": {"vcs": "git"}}, NEW),
+        ({"archive_info": {}}, COMPLETE),
+    ],
+)
+def test_a_package_that_is_installed_from_the_users_folder_counts(origin, outcome):
+    def install(gain):
+        write("site-packages/own_package/__init__.py", f"GAIN = {gain}")
+        write("site-packages/own-1.dist-info/direct_url.json", json.dumps(origin))
+        write("site-packages/own-1.dist-info/INSTALLER", "pip")
+        write("site-packages/own-1.dist-info/RECORD", f"own_package/__init__.py,sha256={gain},8")
+        built_from_source.cache_clear()
+
+    script("import sys; sys.path.append(os.path.abspath('site-packages')); import own_package")
+    install(1)
+    launched()
+    assert launched().outcome == COMPLETE
+    install(2)
+    assert launched().outcome == outcome
