@@ -190,7 +190,7 @@ class Ours:
         reference = folder / "reference.pt"
         for steps in STEPS:
             command = [*FTRAIN, "launch", "--run-dir", run_dir, "--nproc-per-node", "2"]
-            command += ["snapshot.chunk_bytes=262144", "checkpoint.keep_last=4", JOB]
+            command += ["--continue", "snapshot.chunk_bytes=262144", "checkpoint.keep_last=4", JOB]
             with launched(
                 [*command, "--steps", str(steps), "--reference", reference], folder
             ) as job:

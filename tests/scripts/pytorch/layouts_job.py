@@ -155,7 +155,11 @@ def main() -> None:
             losses[step] = train(model, optimizer, scheduler, step, rows)
     else:
         session = ftrain.Session(
-            model=model, optimizer=optimizer, scheduler=scheduler, total_steps=args.steps
+            model=model,
+            optimizer=optimizer,
+            scheduler=scheduler,
+            total_steps=args.steps,
+            config=["launch.run=continue"],
         )
         before = everything(model, optimizer)
         for step, _ in session.steps():

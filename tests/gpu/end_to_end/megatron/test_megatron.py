@@ -141,7 +141,9 @@ def test_more_data_parallel_ranks_continue_as_from_megatrons_checkpoint(paused, 
     shutil.copytree(tmp_path / "plain" / "own", tmp_path / "own")
     shutil.rmtree(tmp_path / "own" / "iter_0000008")  # so that the one compared is not this copy
     (tmp_path / "nan-5").touch()
-    with attached(tmp_path, skipping, "--nproc-per-node=4", "numerics=skip") as launch:
+    with attached(
+        tmp_path, skipping, "--continue", "--nproc-per-node=4", "numerics=skip"
+    ) as launch:
         assert launch.wait(TIMEOUT_S) == 0
     assert launch.shown.count("iteration 8, but this run continues from its own step 2") == 1
     assert own(tmp_path, 8) == own(tmp_path / "plain", 8)
@@ -156,7 +158,7 @@ def test_tensor_parallelism_is_refused_and_then_starts_from_megatrons_checkpoint
     with attached(tmp_path, [*SHORT, "--skip-train"], run_dir="old") as launch:
         assert launch.wait(TIMEOUT_S) == 2
     assert "with --skip-train, Megatron would use its own checkpoint" in launch.shown
-    with attached(tmp_path, TENSOR, "--nproc-per-node=2", run_dir="old") as launch:
+    with attached(tmp_path, TENSOR, "--continue", "--nproc-per-node=2", run_dir="old") as launch:
         assert launch.wait(TIMEOUT_S) == 2
     assert "the tensor-parallel size is 2 here and 1 in the saved run" in launch.shown
     assert "--load DIR and a new --run-dir" in launch.shown

@@ -252,7 +252,8 @@ def test_cuda_graphs_resume_exactly_and_a_longer_run_skips_a_step(tmp_path, monk
 
     rollback = ["checkpoints", "rollback", "run", "--step=2", f"--skip={STEPS}:{STEPS + 1}"]
     subprocess.run([*FTRAIN, *rollback], cwd=tmp_path, check=True)
-    with attached(tmp_path, "cuda_graphs_longer", 1, kill_at(5, rank=0), settings=()) as launch:
+    options = "--continue", kill_at(5, rank=0)
+    with attached(tmp_path, "cuda_graphs_longer", 1, *options, settings=()) as launch:
         finish(launch)
     assert "resumes at step 2" in launch.shown
     assert saved(tmp_path) == saved(tmp_path / "plain")
