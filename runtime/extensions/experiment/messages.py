@@ -76,12 +76,15 @@ def refusal(environment: RankEnvironment, facts: Facts, reason: str, *, newest: 
         purpose = "start a new run from what the trainer loads"
         go_on = _how_to(environment, "continue that run without the load", *named)
     elif facts.has_no_step_for_edit:
-        go_on = "\n  To train on, raise the limit, and continue that run."
-        go_on += _how_to(environment, "get that run's state all the same", *named)
+        go_on = "\n  To train on, raise the limit and continue that run."
+        go_on += _how_to(environment, "get that run's state without training", *named)
     else:
         options = ("--continue",) if newest else named
         aim = "get that run's result" if facts.has_no_step else _GO_ON
         go_on = _how_to(environment, aim, *options)
+    if facts.changes.overwrites and purpose == _FROM_START:
+        go_on = f"\n  To keep its output, give this launch another output folder.{go_on}"
+        purpose += ", which overwrites that output"
     # The launcher has named the run directory already.
     where = "" if environment.monitor else f" in {environment.run_dir}"
     differs = f"\n  It differs from {record.name}{where}: {what_differs(facts)}"

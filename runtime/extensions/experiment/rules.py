@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from ftrain.runtime.extensions.experiment.facts import Facts, Folder
+from ftrain.runtime.extensions.experiment.new_runs import RunEnd
 
 
 class Verdict(Enum):
@@ -51,7 +52,8 @@ class Rule:
 
 
 def _otherwise(facts: Facts) -> _Outcome:
-    if not facts.finished:
+    # After a failure that followed the training, an edit may fix either the training or the rest.
+    if not facts.finished or facts.situation.end is RunEnd.FAILED:
         return REFUSED, UNCLEAR
     return (REFUSED, OVERWRITES) if facts.changes.overwrites else (OTHER, FINISHED_OTHERWISE)
 

@@ -20,6 +20,7 @@ from small_runs import events, losses, node_file, start
 from ftrain.checkpoint.formats.manifest import DurableVersion, open_files
 from ftrain.checkpoint.storage.durable import DurableStore
 from ftrain.comms.errors import CorruptionError
+from ftrain.runtime.extensions.experiment.records import read_trainers
 
 KEEP = 3
 OPTIONS = [
@@ -79,6 +80,8 @@ class Job:
         expected = {f for v in survey.versions for f in (v.path, v.file(0), v.file(1))}
         records = {version.path.with_name("fence.json") for version in survey.versions}
         records |= {self.store.directory / name for name in ("lock", "trainers.json")}
+        (run,) = read_trainers(self.store.directory)
+        records.add(self.store.directory / f"{run.token}.new-run")
         files = {path for path in self.store.directory.rglob("*") if path.is_file()}
         assert files == expected | records
 

@@ -311,7 +311,10 @@ def test_a_finished_run_is_not_the_result_of_an_edited_file(name, parts, argumen
     write(name, "1")
     launched(arguments)
     write(name, "2")
-    assert launched(arguments).differs.endswith(f"{Path(name).name} has changed")
+    refused = launched(arguments)
+    assert refused.differs.endswith(f"{Path(name).name} has changed")
+    assert "give this launch another output folder" in refused.refusal
+    assert "from step 0, which overwrites that output:" in refused.refusal
     write(name, "1")
     assert launched(arguments).outcome == COMPLETE
 
