@@ -50,7 +50,7 @@ def test_a_job_plans_with_its_rates_and_shows_a_slow_save_and_read(tmp_path):
     arguments = (launch.events("published")[-1]["version"]["step"] + 2, *arguments[1:])
     with ExitStack() as fault:
         fault.enter_context(disk_fault(launch.run_dir / "state", "slow", slow))
-        with launched(tmp_path, SOURCE, *options, arguments=arguments) as launch:
+        with launched(tmp_path, SOURCE, "--continue", *options, arguments=arguments) as launch:
             see_progress(launch, "to be read")
             fault.close()
             assert launch.wait() == 0

@@ -45,7 +45,7 @@ def test_values_are_saved_or_named_once_for_each_launch(tmp_path):
         known = [path.read_text() for path in tmp_path.glob("known?")]
         assert known == ["upcoming updates ones load 16"] * 2
     edited = SCRIPT.format(steps=24).replace("next(ones)", "1")
-    with launched(tmp_path, edited, "--nproc-per-node=2") as launch:
+    with launched(tmp_path, edited, "--continue", "--nproc-per-node=2") as launch:
         assert launch.wait() == 0
         assert "are in no snapshot" not in launch.shown
     assert [path.read_text() for path in tmp_path.glob("known?")] == ["upcoming updates 24"] * 2

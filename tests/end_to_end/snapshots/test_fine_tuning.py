@@ -67,7 +67,7 @@ def test_frozen_weights_come_back_from_every_tier(tmp_path):
     levels = [event["restore"]["level"] for event in events if event["kind"] == "incident"]
     assert levels == ["memory", "parity"]
     assert any("for frozen parameters" in event.get("text", "") for event in events)
-    _, losses = train(tmp_path / "job", "--nproc-per-node=3", steps=22)
+    _, losses = train(tmp_path / "job", "--continue", "--nproc-per-node=3", steps=22)
     assert len(plain) == 3 * 22
     assert losses == plain
     assert len(rows(tmp_path / "job" / "losses-0")) < 35  # no launch began at step 0 again
