@@ -26,7 +26,7 @@ def test_a_restart_and_a_new_launch_outlast_the_timeout(tmp_path):
     assert LONG.format(2) in first.shown
     assert [one["restore"]["level"] for one in first.events("incident")] == ["memory"]
     # The read takes more than twice as long as a rank may go without progress.
-    second = run(tmp_path, 15, "3:disk", *RANKS, "detection.user_stall_s=4")
+    second = run(tmp_path, 15, "3:disk", "--continue", *RANKS, "detection.user_stall_s=4")
     assert LONG.format(3) in second.shown
     assert not second.events("incident")
 

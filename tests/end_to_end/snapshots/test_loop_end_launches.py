@@ -19,7 +19,7 @@ plain = test_loop_ends.plain
 def check_break_and_exit(folder, layout, device, reference):
     """A break, and a kill in the code after it; then a launch with a higher limit, which exits."""
     options = {"script": shutil.copy(JOB, folder), "checks": "restored"}  # no step is left
-    tokens = "--nproc-per-node=2", RARELY
+    tokens = "--continue", "--nproc-per-node=2", RARELY
     for limit, *words in ((33, "break", "kill"), (55, "exit")):
         arguments = layout, device, words[0], limit, *words[1:]
         launch = run_launch(folder, *tokens, arguments=arguments, **options)

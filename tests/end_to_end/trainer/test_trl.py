@@ -152,5 +152,5 @@ def test_kills_change_neither_weights_nor_logs(tmp_path, inputs, name):
     assert has_reference == (SYNC in OPTIONS[name])  # RLOO's is constant
     if name == "grpo":
         command.append(f"--max_steps={STEPS + 2}")
-        launch = run_launch(run, "--attach", "--nproc-per-node=1", THREADS, **program)
+        launch = run_launch(run, "--continue", "--attach", "--nproc-per-node=1", THREADS, **program)
         assert "GRPOTrainer._buffered_inputs held each rank's batches" in launch.shown

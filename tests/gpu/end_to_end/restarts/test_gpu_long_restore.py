@@ -17,6 +17,6 @@ def test_a_restart_and_a_new_launch_outlast_the_timeout(tmp_path):
     assert "attempt 2 took longer than the timeout" in first.shown
     [incident] = first.events("incident")
     assert incident["restore"]["level"] == "memory"
-    second = run_launch(tmp_path, ranks, script=JOB, arguments=("cuda", 15, "3:disk"))
+    second = run_launch(tmp_path, ranks, "--continue", script=JOB, arguments=("cuda", 15, "3:disk"))
     assert "attempt 3 took longer than the timeout" in second.shown
     assert not second.events("incident")
