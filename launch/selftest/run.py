@@ -217,9 +217,10 @@ class Selftest:
         here = [one for one in scenarios if one.node == hosts.node or not self._spread]
         config = launch_config(config, [one.fault for one in here if one.fault])
         run_dir, run_id = str(directories.run), f"selftest-{hosts.token}"
+        run = "continue" if number > 1 else "auto"  # the second launch has other arguments
         config = replace(
             config,
-            launch=replace(config.launch, node_rank=0, run_dir=run_dir, run_id=run_id),
+            launch=replace(config.launch, node_rank=0, run_dir=run_dir, run_id=run_id, run=run),
             checkpoint=replace(config.checkpoint, dir=str(directories.checkpoints)),
         )
         options = [*to_overrides(config), *[f"--node-rank={hosts.node}"] * self._spread]

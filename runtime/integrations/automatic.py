@@ -117,7 +117,7 @@ def report_end(*, failed: bool) -> None:
         notice(
             "the program has failed before its trainer could resume. A restart runs it from the "
             "start, so it must accept the files that it has written: if it refuses its output "
-            "directory, pass its option to overwrite or reuse that"
+            "directory, pass its option to overwrite or reuse that, and add --continue"
         )
 
 

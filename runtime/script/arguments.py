@@ -119,9 +119,12 @@ def _by_name(
     """For each option or ``key=``: its words to compare, and its words to show."""
     groups: dict[str, tuple[list[str], list[str]]] = {}
     name = ""  # arguments before the first option
+    may_be_value = False
     for word, shown_word in zip(arguments, shown, strict=True):
-        is_base64 = word.endswith("=") and bool(name) and len(groups[name][0]) == 1
-        found = None if is_base64 and not word.startswith("-") else ARGUMENT_NAME.match(word)
+        found = ARGUMENT_NAME.match(word)
+        if found and may_be_value and not _SURE_OPTION.fullmatch(found[0]):
+            found = None  # as in withhold_values()
+        may_be_value = found is not None and word == found[0]
         name = found[0] if found else name
         compared, words = groups.setdefault(name, ([], []))
         compared += word.split("=", 1) if found else [word]
