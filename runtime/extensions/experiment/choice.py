@@ -131,6 +131,7 @@ def situation_of(environment: RankEnvironment, call: TrainerCall) -> Situation:
     return Situation(
         run=config.launch.run,
         overrides=call.overrides,
+        has_stage=bool(config.checkpoint.data_stage),
         checks=is_on(FINGERPRINTS),
         seeded=context is not None,
         joining=bool(config.fleet.coordinator and not config.fleet.directory),

@@ -158,10 +158,11 @@ def follows_ranks(one: Difference, growth: float) -> bool:
         return False
     before, after = one.numbers
     is_whole = before.is_integer() and after.is_integer()
-    if is_whole and before <= _SMALL_COUNT:  # a fold or a number of layers doubles by chance
-        return bool(Rules.FOLLOWS_LIMIT.search(one.name))
+    # A fold or a number of layers doubles by chance.
+    if is_whole and before <= _SMALL_COUNT and not Rules.FOLLOWS_LIMIT.search(one.name):
+        return False
     scaled = (before * growth**power for power in (1, -1, 0.5))
-    rounding = max(growth, 1) * is_whole
+    rounding = max(growth, 1) if is_whole and before > _SMALL_COUNT else 0
     return any(math.isclose(after, value, rel_tol=1e-6, abs_tol=rounding) for value in scaled)
 
 

@@ -138,6 +138,7 @@ class Situation:
     # What the user has said.
     run: str = "auto"  # launch.run
     overrides: bool = False  # override_hyperparameters
+    has_stage: bool = False  # checkpoint.data_stage, which is meant for a run that goes on
     checks: bool = True  # the fingerprints are not turned off
 
     # How the record relates to this launch.

@@ -53,7 +53,7 @@ class Rule:
 
 def _otherwise(facts: Facts) -> _Outcome:
     # After a failure that followed the training, an edit may fix either the training or the rest.
-    if not facts.finished or facts.situation.end is RunEnd.FAILED:
+    if not facts.finished or facts.situation.end is RunEnd.FAILED or facts.situation.has_stage:
         return REFUSED, UNCLEAR
     return (REFUSED, OVERWRITES) if facts.changes.overwrites else (OTHER, FINISHED_OTHERWISE)
 

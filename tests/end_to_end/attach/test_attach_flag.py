@@ -110,7 +110,9 @@ def test_a_script_that_attaches_by_itself_and_refuses_its_output_directory(tmp_p
         assert launch.wait() == 1
         assert launch.shown.count("has failed before its trainer could resume") == 1
         assert "arguments differ" not in launch.shown
-    with launched(tmp_path, OWN_CALL, "--continue", "--attach", "train.py", "--overwrite") as launch:
+    with launched(
+        tmp_path, OWN_CALL, "--continue", "--attach", "train.py", "--overwrite"
+    ) as launch:
         assert launch.wait() == 0
         assert "arguments differ from the last launch: --overwrite" in launch.shown
         assert restores(launch)[-1] == "durable"

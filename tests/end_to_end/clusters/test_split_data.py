@@ -55,7 +55,9 @@ def test_no_row_is_lost_and_repeats_are_counted(tmp_path, monkeypatch, warm_impo
         faults = ("faults=kill_rank", "faults.rank=0", f"faults.at_step={kill_at}") * bool(kill_at)
         with (
             warm_imports(*libraries_for(kind)),
-            launched(tmp_path, SOURCE, f"--nproc-per-node={ranks}", *faults) as launch,
+            launched(
+                tmp_path, SOURCE, "--continue", f"--nproc-per-node={ranks}", *faults
+            ) as launch,
         ):
             assert launch.wait(200) == 0
             shown.append(launch.shown)

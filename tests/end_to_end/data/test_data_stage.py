@@ -37,7 +37,7 @@ def test_kills_before_and_after_the_first_snapshot_of_the_new_stage(tmp_path):
     [first] = rows(tmp_path / "seen.jsonl")
     (tmp_path / "second").touch()
     with launched(
-        tmp_path, SCRIPT, "checkpoint.data_stage=1", checks=["changed", "exact"]
+        tmp_path, SCRIPT, "--continue", "checkpoint.data_stage=1", checks=["changed", "exact"]
     ) as launch:
         assert launch.wait() == 0
     assert "the dataset has changed" not in launch.shown

@@ -211,5 +211,5 @@ def test_a_stop_saves_what_is_left_when_the_durable_version_was_withdrawn(
     assert "with step 18 saved" in stopped.shown
     assert [event["version"]["step"] for event in events(run_dir, "published")] == [21, 18]
     assert [v.step for v in DurableStore(run_dir / "checkpoints").versions()] == [18]
-    run_launch(tmp_path, durable, script="writer.py", arguments=["again"])
+    run_launch(tmp_path, "--continue", durable, script="writer.py", arguments=["again"])
     assert events(run_dir, "formation")[-1]["formation"]["restore"]["version"]["step"] == 18

@@ -39,7 +39,7 @@ def test_a_new_launch_is_restored_or_changed_or_names_what_it_lost(tmp_path, cap
     assert [check for check, _ in results(second, "resume")] == ["restored"]
     assert "resumed. Check: restored (the state and " in second.shown
     assert "restart checks: 1 restored" in second.shown
-    edited = run(tmp_path, stop_at=0, weight="0.05")
+    edited = run(tmp_path, "--continue", stop_at=0, weight="0.05")
     assert results(edited, "resume") == [("changed", "weight, the command")]
     assert "NOT EXACT" not in edited.shown
     options = {"loses": "reference", "stop_at": 9_999, "weight": "0.05", "resume_differs": True}

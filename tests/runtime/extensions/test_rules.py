@@ -149,6 +149,7 @@ CASES = [
     ([CODE], {}, OWN, OTHER),
     ([NEW_JOB, CODE, UPGRADE], {"end": RunEnd.NOT_YET}, OWN, OTHER),
     ([FILE, ROW], {"end": RunEnd.FAILED}, OWN, REFUSED),
+    ([FILE, ROW], {"has_stage": True}, OWN, REFUSED),
     ([CODE], {"script_goes_on": True}, OWN, OWN),  # a requeued program's earlier stage
     ([CLIPPING], {}, OWN, OTHER),
     ([{"trainable": LOADED}], {}, OWN, OTHER),
