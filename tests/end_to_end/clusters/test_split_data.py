@@ -39,7 +39,8 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 session = ftrain.Session(model=model, optimizer=optimizer, data=loader, total_steps=STEPS)
 for _ in session.epochs(1):
     for step, batch in session.steps():
-        loss_of(model, step, batch).backward()
+        (loss := loss_of(model, step, batch)).backward()
+        session.log(loss=loss)  # which the restart check compares
         optimizer.step()
         optimizer.zero_grad()
 """

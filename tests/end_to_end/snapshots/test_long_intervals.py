@@ -111,7 +111,7 @@ def test_the_interval_grows_is_kept_over_a_stop_and_shrinks_after_a_kill(tmp_pat
     assert history["trained_node_s"] >= last.mtbf_s - 0.5
     path.write_text(json.dumps(history | {"trained_node_s": history["trained_node_s"] + DAY}))
 
-    with launch_job(tmp_path, "kill", checks="exact") as launch:
+    with launch_job(tmp_path, "kill", "--continue", checks="exact") as launch:
         (incident,) = wait_for(lambda: launch.events("incident"), 200)
         assert incident["restore"]["level"] == "memory"
         assert incident["steps_recomputed"] == long_interval_job.GAP
