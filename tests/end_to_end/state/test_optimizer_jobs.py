@@ -41,7 +41,7 @@ def without_ftrain(folder, steps):
 
 def launch(folder, ranks, *arguments, **options):
     (folder / "digests.json").write_text("{}")
-    tokens = f"--nproc-per-node={ranks}", "launch.threads_per_rank=1"
+    tokens = "--continue", f"--nproc-per-node={ranks}", "launch.threads_per_rank=1"
     done = run_launch(folder, *tokens, script=JOB, arguments=["ftrain", *arguments], **options)
     return json.loads((folder / "digests.json").read_text()), done.shown
 

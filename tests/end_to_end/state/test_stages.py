@@ -34,7 +34,7 @@ if __name__ == "__main__":
 
 def launch(folder, options, steps=16, **expected):
     (folder / "job.py").write_text(f"STEPS = {steps}" + WAIT_FOR_PARITY + JOB)
-    return run_launch(folder, *options.split(), script="job.py", **expected).shown
+    return run_launch(folder, "--continue", *options.split(), script="job.py", **expected).shown
 
 
 def assert_export_equals_plain_pytorch(folder, ranks):

@@ -16,7 +16,7 @@ _local = test_trackers._local
 @pytest.mark.end_to_end
 def test_a_script_has_one_run_over_two_kills_and_a_second_launch(tmp_path):
     source = (JOBS / "trackers_job.py").read_text()
-    tokens = ("--nproc-per-node=2", *OPTIONS)
+    tokens = ("--continue", "--nproc-per-node=2", *OPTIONS)
     with WandbServer() as server:
         for steps in (10, 12):
             options = {"arguments": [f"steps={steps}"], "env": server.variables}
