@@ -184,7 +184,7 @@ class LaunchInputs:
             if word.startswith("@"):  # argparse's fromfile_prefix_chars
                 READS.note_read(os.path.abspath(word[1:]))
         if not READS.sees_set_up:
-            READS.files.clear()  # a notebook's next cell reads them again
+            READS.forget_files()  # a notebook's next cell reads them again
             for path in filter(is_configuration, self._named_files()):
                 READS.note_read(path)
 

@@ -13,6 +13,7 @@ import os
 import re
 import stat
 import sys
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -31,8 +32,9 @@ from ftrain.runtime.script.generated import lasting_text
 from ftrain.runtime.script.guesses import Rules, is_credential
 
 FILES_MAX = 512  # of each kind: a dataset may have a small file for each sample
+_FOLDER_FILES_MAX = 64  # so that such a dataset leaves room for the configuration
 _BYTES_MAX = 64 << 20  # of a larger file, only so much and its size count
-_TEXT_BYTES_MAX = 1 << 18  # a larger file is not searched for job ids and times
+_TEXT_BYTES_MAX = 1 << 16  # a larger file is not searched for job ids and times
 # A line with one setting, in YAML, JSON, TOML and their like.
 _ENTRY = re.compile(r"""^[ \t"']*([\w.-]+)["' ]*[:=] *["']?[^\s,]*,? *$""", re.MULTILINE)
 _MAPPING_FILES = ("<frozen os>", "<frozen _collections_abc>", os.__file__)
@@ -106,6 +108,7 @@ class Reads:
         self.arguments: tuple[str, ...] | None = None  # as launched, whatever the script changes
         self.environment: dict[str, str] | None = None  # likewise
         self.files: dict[str, Input] = {}  # as they were when they were first read
+        self._counts: Counter[str] = Counter()  # of those, by their folder
         self.checkpoints: set[str] = set()  # files of weights
         self.variables: set[str] = set()
         self.written: set[str] = set()
@@ -163,11 +166,22 @@ class Reads:
 
     def note_read(self, path: str) -> None:
         """The set-up reads this configuration file."""
-        is_new = path not in self.files and path not in self.written
-        if not is_new or len(self.files) >= FILES_MAX or not is_own_file(path) or _is_hidden(path):
+        folder = os.path.dirname(path)
+        is_known = path in self.files or path in self.written
+        if is_known or len(self.files) >= FILES_MAX or self._counts[folder] >= _FOLDER_FILES_MAX:
+            return
+        # A package may search its own source, as transformers does, and is compared by its modules.
+        is_of_package = path.endswith(".py") and os.path.exists(f"{folder}/__init__.py")
+        if is_of_package or not is_own_file(path) or _is_hidden(path):
             return
         if (found := digest_file(path)) is not None:
             self.files[path] = found
+            self._counts[folder] += 1
+
+    def forget_files(self) -> None:
+        """The configuration files are about to be noted again."""
+        self.files.clear()
+        self._counts.clear()
 
     def note_checkpoint(self, path: str | os.PathLike[str]) -> None:
         """The script reads this file of weights."""

@@ -182,7 +182,9 @@ def test_an_oom_kill_is_no_restart_and_the_next_launch_has_none(tmp_path, cgroup
     assert [failure["kind"] for failure in incident["failures"]] == ["oom"]
     assert incident["restore"]["level"] == "durable"
     assert cgroup.kills == 1
-    launch, _ = train(tmp_path, "--continue", "--max-restarts=0", arguments=("20", "peak"), **options)
+    launch, _ = train(
+        tmp_path, "--continue", "--max-restarts=0", arguments=("20", "peak"), **options
+    )
     assert "an earlier launch ran short of memory" in launch.shown
     assert (launch.events("incident"), launch.events("memory"), cgroup.kills) == ([], [], 1)
 

@@ -36,7 +36,10 @@ def test_schedule_free_equals_plain_pytorch_after_kills(tmp_path):
     # Every snapshot follows an evaluation, and the next step begins by writing.
     first = run_launch(*job, 9, 5, 8, script=None, checks=["exact", "exact"])
     assert "skipped" not in first.shown
-    assert "step 9" in run_launch(job[0], "--continue", *job[1:], 14, 11, script=None, checks=["exact"]).shown
+    assert (
+        "step 9"
+        in run_launch(job[0], "--continue", *job[1:], 14, 11, script=None, checks=["exact"]).shown
+    )
     assert [path.read_text() for path in sorted(tmp_path.glob("digest*"))] == plain
 
 

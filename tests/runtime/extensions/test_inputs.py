@@ -27,7 +27,7 @@ from ftrain.comms.host.source_files import built_from_source
 from ftrain.runtime.extensions.experiment import sources, weights
 from ftrain.runtime.extensions.experiment.inputs import other_arguments
 from ftrain.runtime.extensions.experiment.outputs import Outputs
-from ftrain.runtime.extensions.experiment.reads import READS
+from ftrain.runtime.extensions.experiment.reads import FILES_MAX, READS
 from ftrain.runtime.extensions.experiment.records import read_trainers
 from ftrain.runtime.integrations.attach import connect
 from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
@@ -646,3 +646,15 @@ def test_a_package_that_is_installed_from_the_users_folder_counts(origin, outcom
     assert launched().outcome == COMPLETE
     install(2)
     assert launched().outcome == outcome
+
+
+@pytest.mark.parametrize("pattern", ["samples/{}.json", "own_package/{0}/model{0}.py"])
+def test_many_other_files_leave_room_for_the_configuration(pattern):
+    for number in range(FILES_MAX):
+        write(name := pattern.format(number), "")
+        Path(name).with_name("__init__.py").touch()
+    write("conf/a.yaml", "gain: 1")
+    script(f"for n in range({FILES_MAX}): open('{pattern}'.format(n)).close()\n{READS_CONFIG}")
+    launched(stop_at=3)
+    write("conf/a.yaml", "gain: 2")
+    assert launched().differs == "the file conf/a.yaml has changed"
