@@ -3,7 +3,6 @@
 import builtins
 import io
 import os
-import pickle
 import traceback
 from pathlib import Path
 
@@ -35,10 +34,11 @@ def test_open_is_no_method_as_a_class_attribute():
 
 
 def test_a_pickle_gives_the_function_of_the_process_that_loads_it(original):
-    pickled = pickle.dumps([open, os.replace])
-    assert pickle.loads(pickled)[0] is builtins.open
+    recipes = [one.__reduce_ex__(5) for one in (open, os.replace)]  # what pickle stores
+    assert [arguments for _, arguments in recipes] == [("io:open",), ("os:replace",)]
+    assert recipes[0][0](*recipes[0][1]) is builtins.open
     READS.forget()
-    loaded = pickle.loads(pickled)
+    loaded = [load(*arguments) for load, arguments in recipes]
     assert loaded[0] is original
     assert loaded[1] is os.replace
 

@@ -185,7 +185,8 @@ def weights_of(model):
 
 def saved_models():
     """The weights in the output folders, by folder."""
-    states = {one.parent: torch.load(one) for one in Path("out").glob("*/model.pt")}
+    paths = Path("out").glob("*/model.pt")
+    states = {one.parent: torch.load(one, weights_only=True) for one in paths}
     return {
         str(folder): (*state["weight"].flatten().tolist(), *state["bias"].tolist())
         for folder, state in states.items()
