@@ -139,12 +139,12 @@ def test_a_stop_saves_and_the_next_launch_goes_on(
     assert told.startswith(f"  {history}")
     assert command.startswith("  for a new run from step 0: ftrain launch --new ")
     assert "arguments differ" not in again.shown
-    third = run_launch(tmp_path, arguments=("--lr=2", "--hub-token=hush"))
+    third = run_launch(tmp_path, arguments=["--hub-token=hush"])  # a credential is no input
     complete = f"ftrain: already complete at step {steps}, so no step was trained"
     assert f"{complete}; {history}" in third.shown
     assert "; to train from step 0, launch with --new\n" in third.shown
     assert not re.search("resumes|resumed|continues", third.shown)
-    assert "the last launch: --lr=2 (new), --hub-token=... (new)\n" in third.shown
+    assert "the last launch: --hub-token=... (new)\n" in third.shown
     assert "hush" not in third.shown
     assert "summary:" not in third.shown
     assert f"\n{history}" in status_text(read_status(launch.run_dir), single_job=True)

@@ -78,6 +78,7 @@ def test_a_file_counts_as_it_was_first_read_unless_the_script_has_written_it():
 
 def test_a_dataset_of_many_small_files_is_noted_only_in_part(original):
     for number in range(FILES_MAX + 1):
-        original(f"{number}.json", "w").close()
-        Path(f"{number}.json").read_text()
+        Path(str(number)).mkdir()
+        original(f"{number}/sample.json", "w").close()
+        Path(f"{number}/sample.json").read_text()
     assert len(READS.files) == FILES_MAX
