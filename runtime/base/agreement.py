@@ -168,6 +168,7 @@ class Meeting:
         """
         self._decisions += 1
         store, key = self._store, f"{self._name}/{self._decisions}"
+        numbers = list(map(int, numbers))  # a bool passes for an int, but not in JSON
         # With the rank, because FileStore's append takes an equal value for its own.
         store.append(f"{key}/offers", msgspec.json.encode([self._rank, numbers]) + b"\n")
         if store.add(f"{key}/offered", 1) == self._ranks:

@@ -58,6 +58,13 @@ def test_all_ranks_get_the_maximum_in_any_order_and_no_key_is_left(stores):
     assert stores[0].num_keys() == keys
 
 
+def test_truth_values_count_as_numbers(stores):
+    def decide(rank):
+        return most(Meeting(stores[rank], rank, RANKS, TIMEOUT_S), [rank == 1, False])
+
+    assert on_ranks(decide) == [[1, 0]] * RANKS
+
+
 def test_a_result_can_be_read_after_a_later_one(stores):
     def decide(rank):
         meeting = Meeting(stores[rank], rank, RANKS, TIMEOUT_S)
