@@ -30,7 +30,7 @@ from ftrain.runtime.base.patching.catalog import FINGERPRINTS
 from ftrain.runtime.base.patching.switches import is_on
 from ftrain.runtime.extensions.experiment import messages, wording
 from ftrain.runtime.extensions.experiment.facts import Facts, Folder, Limit, Situation
-from ftrain.runtime.extensions.experiment.inputs import script_arguments
+from ftrain.runtime.extensions.experiment.inputs import script_arguments, script_began_s
 from ftrain.runtime.extensions.experiment.new_runs import RunEnd, open_token, read_end
 from ftrain.runtime.extensions.experiment.outputs import Outputs, has_results
 from ftrain.runtime.extensions.experiment.place import folder_change
@@ -117,16 +117,10 @@ def command_of(environment: RankEnvironment) -> TypedCommand:
     return context.command if context else TypedCommand(digests=command_digests(script_arguments()))
 
 
-def _began_ns(environment: RankEnvironment) -> int:
-    """When the script has begun, at the earliest, on the monotonic clock."""
-    context = environment.context
-    return context.start_ns if context else _IMPORTED_NS - _IMPORTS_S * 10**9
-
-
 def situation_of(environment: RankEnvironment, call: TrainerCall) -> Situation:
     """What is known of the launch itself, whichever record it is compared with."""
     context, config = environment.context, environment.config
-    began_ns = _began_ns(environment)
+    began_ns = context.start_ns if context else _IMPORTED_NS - _IMPORTS_S * 10**9
     now_s = int(time.time()) + 1
     return Situation(
         run=config.launch.run,
@@ -305,8 +299,7 @@ class Chooser:
         if not is_asked or facts.changes.folder is not Folder.SAME:
             return False
         # What this start's set-up has written there is no result.
-        until_s = time.time() - (time.monotonic_ns() - _began_ns(self._environment)) / 1e9
-        until_s = until_s if self._environment.context else math.inf
+        until_s = script_began_s(self._environment) or math.inf
         paths = facts.now.output, *facts.now.other_outputs.values()
         local = (path for path in paths if path and "://" not in path)
         return any(has_results(path, facts.record.began_s, until_s) for path in local)
@@ -527,20 +520,19 @@ class Chooser:
 
     def _new_seed(self) -> int:
         """Another seed for a new run, if the script has got a saved run's and can start again."""
-        context = self._environment.context
-        if (
-            context is None
-            or not self._can_restart
-            or not self._may_be_used(context.formation.seed)
-        ):
-            return 0
-        return secrets.randbits(_SEED_BITS)
+        is_needed = self._can_restart and self._runs_with_this_seed()
+        return secrets.randbits(_SEED_BITS) if is_needed else 0
 
-    def _may_be_used(self, seed: int) -> bool:
-        """Whether a saved run may have this seed.  Earlier versions have not recorded theirs."""
-        is_drawn = self._request is not None and self._request.reason and self._request.seed
-        is_fresh = self._environment.config.launch.run == "new" or is_drawn
-        return any(one.run_seed == seed or not (one.run_seed or is_fresh) for one in self._saved)
+    def _runs_with_this_seed(self) -> set[int]:
+        """The numbers of the saved runs that the launcher may have seeded as it has this start."""
+        context, request = self._environment.context, self._request
+        assert context is not None
+        is_drawn = context.config.launch.run == "new" or (
+            request and request.reason and request.seed
+        )
+        # Earlier versions have recorded no seed.
+        seeds = (context.formation.seed,) if is_drawn else (context.formation.seed, 0)
+        return {one.number for one in self._saved if one.run_seed in seeds}
 
     def _seed_to_compare(self, match: Match) -> int:
         """The run's own seed, if the script's random values may be all that differs from it."""
@@ -565,10 +557,7 @@ class Chooser:
         context = self._environment.context
         if self.histories is None or context is None or not self._can_switch:
             return choice
-        # Each seed has its own histories.
-        seed = context.formation.seed
-        seeds = {seed, 0} if self._may_be_used(seed) else set()
-        numbers = {one.number for one in self._saved if one.run_seed in seeds}
+        numbers = self._runs_with_this_seed()  # each seed has its own histories
         replaced = numbers if self._outputs.script_ended else self._replaced()
         number = choice.branch or choice.number
         passed = self._history.used

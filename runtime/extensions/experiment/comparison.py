@@ -78,8 +78,10 @@ class Comparison:
         self._inputs: LaunchInputs | None = None
         self._content: Content | None = None
         self._has_stepped = has_stepped(run)
-        self._restored_names: set[str] = set()  # of the settings that a restore replaces for good
+        # The registered objects' attributes that a restore replaces, and those that it lacks.
+        self._restored_names: set[str] = set()
         self._unsaved_names: set[str] = set()
+        self._loop_sets_rate = False
         self._compared: dict[int, _Compared] = {}  # by the record's number
         self._of_loop: dict[str, Any] = {}  # the fields of an Identity that a Session's loop sets
 
@@ -165,16 +167,14 @@ class Comparison:
                 and training.hyperparameters.is_scheduler(training.objects.get(name))
             )
         }
-        names = {*self.now.configuration, *(f"optimizer.{one}" for one in self.now.settings)}
-        self._restored_names = {n for n in names if n.startswith("optimizer.") or _has(objects, n)}
+        self._restored_names = {name for name in self.now.configuration if _has(objects, name)}
         # An object's other attributes may describe the process.
         self._unsaved_names = {
             name
             for name in self.now.configuration
             if name.partition(".")[0] in training.objects and not _has(saved_objects, name)
         }
-        if not self._call.name and _has_set_rate(state, saved):
-            self._restored_names.discard("optimizer.lr")  # see NewValues.watch()
+        self._loop_sets_rate = not self._call.name and _has_set_rate(state, saved)
 
     def compare(self, saved: Record, situation: Situation, read: ReadSaved | None) -> Facts:
         """Compare the set-up with ``saved``, whose tensors ``read`` may give."""
@@ -222,10 +222,10 @@ class Comparison:
         )
 
     def _is_restored(self, name: str) -> bool:
-        """Without a saved state to look at, the optimizer's settings are known to be."""
-        return name in self._restored_names or (
-            not self._restored_names and name.startswith("optimizer.")
-        )
+        """Whether the saved state replaces this setting for good."""
+        if name == "optimizer.lr" and self._loop_sets_rate:
+            return False  # NewValues.watch() checks that at the first update
+        return name.startswith("optimizer.") or name in self._restored_names
 
     def save_texts(self) -> None:
         """Keep the strings that the records withhold, for this and later launches' messages."""

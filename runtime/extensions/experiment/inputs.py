@@ -60,6 +60,13 @@ def script_arguments() -> tuple[str, ...]:
     return tuple(map(str, sys.argv[1:])) if READS.arguments is None else READS.arguments
 
 
+def script_began_s(environment: RankEnvironment) -> float | None:
+    """The Unix time at which the launcher has started the script; None without the launcher."""
+    if environment.context is None:
+        return None
+    return time.time() - (time.monotonic_ns() - environment.context.start_ns) / 1e9
+
+
 def _input(text: str) -> Input:
     """A number stays as it is, so that messages can show it.  Any other text may be a secret."""
 
@@ -172,19 +179,17 @@ class LaunchInputs:
     """The inputs of the Session or trainer that is being set up, on the rank that chooses."""
 
     def __init__(self, environment: RankEnvironment) -> None:
-        context = environment.context
         self._read_s = time.time()
-        began_s = context and self._read_s - (time.monotonic_ns() - context.start_ns) / 1e9
         # What the script itself has put there, such as a tracker's run id, is no input.
         self._environment = READS.environment or current_environment()
-        self._sources = Sources(began_s or None)
+        self._sources = Sources(script_began_s(environment))
         self._roots = os.path.dirname(self._sources.script_path) or os.getcwd(), os.getcwd()
         READS.watch_files()
         for word in script_arguments():
             if word.startswith("@"):  # argparse's fromfile_prefix_chars
                 READS.note_read(os.path.abspath(word[1:]))
         if not READS.sees_set_up:
-            READS.forget_files()  # a notebook's next cell reads them again
+            READS.files.clear()  # a notebook's next cell reads them again
             for path in filter(is_configuration, self._named_files()):
                 READS.note_read(path)
 

@@ -13,7 +13,6 @@ import os
 import re
 import stat
 import sys
-from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -108,21 +107,23 @@ class Reads:
         self.arguments: tuple[str, ...] | None = None  # as launched, whatever the script changes
         self.environment: dict[str, str] | None = None  # likewise
         self.files: dict[str, Input] = {}  # as they were when they were first read
-        self._counts: Counter[str] = Counter()  # of those, by their folder
         self.checkpoints: set[str] = set()  # files of weights
         self.variables: set[str] = set()
         self.written: set[str] = set()
         self.on_write: Callable[[], None] | None = None  # called when `written` has grown
-        self.sees_set_up = False  # it was watching when the script began
         self._is_watching = False
         self._in_set_up = False
+
+    @property
+    def sees_set_up(self) -> bool:
+        """Whether it was watching when the script began."""
+        return self.environment is not None
 
     def before_script(self, arguments: Sequence[str], *, watches: bool) -> None:
         """The launcher is about to run the script.  Only the rank that chooses ``watches``."""
         self.forget()
         self.arguments = tuple(arguments)
         if watches:
-            self.sees_set_up = True
             self.environment = current_environment()
             self.watch_files()
             self.begin_set_up()
@@ -148,7 +149,7 @@ class Reads:
             self._of_set_up.enter_context(watch_environment(self._note_variable))
             # These run a file that does not become one of sys.modules.
             for module, name, note in (
-                (io, "open_code", self._note_open),
+                (io, "open_code", self._note_code),
                 (importlib.util, "spec_from_file_location", self._note_module),
             ):
                 self._of_set_up.replace(
@@ -166,22 +167,13 @@ class Reads:
 
     def note_read(self, path: str) -> None:
         """The set-up reads this configuration file."""
-        folder = os.path.dirname(path)
-        is_known = path in self.files or path in self.written
-        if is_known or len(self.files) >= FILES_MAX or self._counts[folder] >= _FOLDER_FILES_MAX:
+        if path in self.files or path in self.written or len(self.files) >= FILES_MAX:
             return
-        # A package may search its own source, as transformers does, and is compared by its modules.
-        is_of_package = path.endswith(".py") and os.path.exists(f"{folder}/__init__.py")
-        if is_of_package or not is_own_file(path) or _is_hidden(path):
+        if not is_own_file(path) or _is_hidden(path):
             return
-        if (found := digest_file(path)) is not None:
+        beside = list(map(os.path.dirname, self.files)).count(os.path.dirname(path))
+        if beside < _FOLDER_FILES_MAX and (found := digest_file(path)) is not None:
             self.files[path] = found
-            self._counts[folder] += 1
-
-    def forget_files(self) -> None:
-        """The configuration files are about to be noted again."""
-        self.files.clear()
-        self._counts.clear()
 
     def note_checkpoint(self, path: str | os.PathLike[str]) -> None:
         """The script reads this file of weights."""
@@ -197,19 +189,29 @@ class Reads:
         name = os.fsdecode(file)
         if is_read and Path(name).suffix in Rules.WEIGHTS_SUFFIXES:
             self.note_checkpoint(name)
-        elif (
-            is_read and is_configuration(name) and not _is_ftrains(sys._getframe(_FRAMES_TO_READER))
-        ):
-            self.note_read(os.path.abspath(name))
+        elif is_read and is_configuration(name):
+            path = os.path.abspath(name)
+            if not (self._is_searched(path) or _is_ftrains(sys._getframe(_FRAMES_TO_READER))):
+                self.note_read(path)
         if is_written:
             self._note_write(name)
 
+    def _is_searched(self, path: str) -> bool:
+        """Whether a package reads one of its modules as text, as transformers does with hundreds.
+
+        A module that an argument names is a configuration.
+        """
+        folder, name = os.path.split(path)
+        is_module = name.endswith(".py") and os.path.exists(f"{folder}/__init__.py")
+        return is_module and not any(word.endswith(name) for word in self.arguments or ())
+
     @guarded(FINGERPRINTS)
-    def _note_module(self, module: str = "", location: Any = None, *_: Any, **__: Any) -> None:
-        if isinstance(location, str | os.PathLike) and is_configuration(
-            name := os.fsdecode(location)
-        ):
-            self.note_read(os.path.abspath(name))
+    def _note_code(self, path: Any = None, *_: Any, **__: Any) -> None:
+        if isinstance(path, str | os.PathLike) and is_configuration(os.fsdecode(path)):
+            self.note_read(os.path.abspath(path))
+
+    def _note_module(self, name: str = "", location: Any = None, *_: Any, **__: Any) -> None:
+        self._note_code(location)
 
     @guarded(FINGERPRINTS)
     def _note_rename(self, src: Any, dst: Any, *_: Any, **__: Any) -> None:

@@ -21,6 +21,7 @@ import pytest
 from in_process_launch import Stopped, execute, launch
 from msgspec.structs import replace
 from stored_texts import leaks
+from toy_project import attached
 
 import ftrain
 from ftrain.comms.host.source_files import built_from_source
@@ -29,8 +30,6 @@ from ftrain.runtime.extensions.experiment.inputs import other_arguments
 from ftrain.runtime.extensions.experiment.outputs import Outputs
 from ftrain.runtime.extensions.experiment.reads import FILES_MAX, READS
 from ftrain.runtime.extensions.experiment.records import read_trainers
-from ftrain.runtime.integrations.attach import connect
-from ftrain.runtime.integrations.interface import Attachment, TrainerAdapter
 from ftrain.runtime.session import forget_session
 
 pytestmark = pytest.mark.slow
@@ -104,12 +103,6 @@ def write(name, text):
 def script(set_up="", *, loop=SESSION, before_loop="", in_step="", at_end=""):
     parts = {"before_loop": before_loop, "in_step": in_step, "at_end": at_end}
     write("train.py", SCRIPT.format(set_up=set_up, loop=loop, **parts))
-
-
-def attached(trainer):
-    adapter = TrainerAdapter(trainer="a:b", method="fit", connect=lambda *_: lambda fit: fit())
-    attachment = Attachment(None, False, {})
-    connect(trainer, adapter, attachment)(lambda: trainer.fit(attachment))
 
 
 @dataclass
@@ -658,3 +651,19 @@ def test_many_other_files_leave_room_for_the_configuration(pattern):
     launched(stop_at=3)
     write("conf/a.yaml", "gain: 2")
     assert launched().differs == "the file conf/a.yaml has changed"
+
+
+@pytest.mark.parametrize(
+    ("set_up", "arguments"),
+    [
+        ("exec(Path(others[0]).read_text())", "configs/a.py"),
+        ("import runpy; runpy.run_path('configs/a.py')", ""),
+    ],
+)
+def test_a_python_configuration_inside_a_package_counts(set_up, arguments):
+    write("configs/__init__.py", "")
+    write("configs/a.py", "gain = 1")
+    script(set_up)
+    launched(arguments, stop_at=3)
+    write("configs/a.py", "gain = 2")
+    assert launched(arguments).differs == "the file configs/a.py has changed"
